@@ -155,7 +155,10 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> (Vec<Finding>, Opt
         }
     }
     findings.extend(kafka.findings.take());
-    if (config.verifies() || matches!(purpose, Some(Purpose::Verify | Purpose::Backfill)))
+    let applies_updates = config.postgres.updates != Some(false);
+    if (applies_updates
+        || config.verifies()
+        || matches!(purpose, Some(Purpose::Verify | Purpose::Backfill)))
         && let Err(e) = tempfile::tempfile()
     {
         findings.push(Finding::new(
@@ -164,7 +167,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> (Vec<Finding>, Opt
                 "could not create a file in {}: {e}",
                 std::env::temp_dir().display()
             ),
-            "temporary files, to compare more than about 50,000 events with Kafka",
+            "temporary files, for a transaction beyond worker.update_buffer_bytes, and to compare more than about 50,000 events with Kafka",
             "mount a writable volume there, or set TMPDIR to one",
         ));
     }
@@ -277,7 +280,7 @@ async fn try_postgres(
     tables::patterns(server).await?;
     tables::prefixes(server).await?;
     tables::columns(server, now).await?;
-    publication::updates(server, now).await?;
+    publication::updates(server).await?;
     tables::partitions(server, now).await;
     if let Some(name) = publication::subscription(client, now).await? {
         findings.add(

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::core::outbox_event::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::record::Unpublishable;
+use crate::core::updates::{Mismatch, UpdateError};
 use crate::core::{Diagnostic, RelayError, Step, UnpublishableEvent};
 
 /// An error that ends a command or a session of the worker.
@@ -35,6 +36,8 @@ pub(crate) enum Cause {
     EarlierSchema,
     /// The session's outbox tables are no longer the current ones.
     TablesChanged,
+    /// The session cannot publish the transaction that it is reading, but a later one might.
+    TransactionPostponed,
     /// Only the table with this name cannot be added.
     FaultyTable(String),
     /// The topic with this name does not exist.
@@ -376,6 +379,28 @@ pub(crate) const LAST_EVENT_NOT_REPLAYED: &str = "unmet";
 /// A key in a refusal's detail: a row lacks the ownership column, so the cutover trigger has not marked it.
 pub(crate) const UNMARKED: &str = "unmarked";
 
+/// A key in a refusal's detail: the slot has rows to which their transaction's updates cannot be applied.
+pub(crate) const UPDATES_MISSING: &str = "updates_missing";
+
+/// Returns the step with which a user does without updates. `then` says what follows the setting.
+pub(crate) fn declare_final_inserts(then: &str) -> Step {
+    Step::new(format!(
+        "or, if every INSERT has its final values, set postgres.updates = false and {then}, which publishes each row as it was inserted"
+    ))
+    .lossy()
+}
+
+/// Returns the refusal for rows in the slot that would be published without their updates.
+pub(crate) fn updates_missing(what: Diagnostic) -> Error {
+    let recover = Step::with(
+        "to publish the committed rows from the table, run",
+        Command::tailer("recover"),
+    );
+    Error::refusal(Refusal::Publication, what)
+        .with_steps([recover, declare_final_inserts("restart the worker")])
+        .with_detail(json!({ UPDATES_MISSING: true }))
+}
+
 /// Returns the steps after a column that the cutover trigger writes has been renamed.
 pub(crate) fn after_rename(condition: &str) -> [Step; 2] {
     let rename = format!("{condition}rename it back and run");
@@ -418,6 +443,15 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
             .with_step(Step::with("to publish the rows that the pollers own and resume streaming, rerun", Command::tailer("cutover")).followed_by(" while a poller is running"))
             .with_step(Step::with("if none is, run", Command::tailer("cutover --drain"))),
         RelayError::Poison(poison) => poison_error(&poison, []),
+        RelayError::Update(UpdateError::Spill(_)) => Error::transient(problem)
+            .with_hint("the worker waits and tries again; make room there, or set TMPDIR to a writable directory on a disk and restart the worker")
+            .with_cause(Cause::TransactionPostponed),
+        RelayError::Update(UpdateError::Unmatched(update)) => match update.why {
+            Mismatch::EarlierPartition => Error::transient(problem)
+                .with_hint("the worker reconnects to learn whether that concerns this transaction")
+                .with_cause(Cause::TransactionPostponed),
+            _ => updates_missing(problem),
+        },
     }
 }
 

@@ -8,7 +8,6 @@ pub(crate) mod matching;
 pub(crate) mod order;
 mod order_check;
 pub(crate) mod order_sequence;
-pub(crate) mod read_back;
 pub(crate) mod reading;
 pub(crate) mod record_schemas;
 pub(crate) mod records;

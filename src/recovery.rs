@@ -36,7 +36,7 @@ use crate::output::{Report, note};
 use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
 use crate::setup::preconditions::refuse_new_partitioned;
-use crate::setup::updates::end_if_harmful;
+use crate::setup::updates;
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
 use crate::state::audit::{self, RecoverDetail};
@@ -44,7 +44,7 @@ use crate::state::context::Context;
 use crate::state::rows::ownership;
 use crate::state::slot::position;
 use crate::state::slot::recovery::{delete_foreign_watermarks, move_not_streamed};
-use crate::state::slot::updates;
+use crate::state::slot::updates::Intent;
 use crate::state::undelivered::not_streamed;
 use crate::state::undelivered::quarantine;
 
@@ -142,6 +142,7 @@ async fn replace_slot(
         publication::require_suitable(&now, config)?;
     }
     plan.check_configured(ctx, &now).await?;
+    updates::require(ctx, Intent::Recover).await?;
     let mut report = RecoveryReport {
         dry_run: args.dry_run,
         slot: ctx.slot_name().to_owned(),
@@ -258,9 +259,9 @@ async fn replace_slot(
 
     progress.enter(RecoveryPhase::Slot);
     if now.publication.is_none() {
-        publication::create(ctx, updates::are_wanted(ctx.client(), config).await?).await?;
+        publication::create(ctx, Intent::Recover).await?;
     }
-    end_if_harmful(ctx).await?;
+    updates::adjust_for_recovery(ctx).await?;
     let mut temporary = TemporarySlot::create(ctx).await?;
     let transaction = temporary
         .begin_in_snapshot(&mut reader.client, ctx.wait)

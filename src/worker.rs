@@ -8,7 +8,6 @@
 //! - `session` streams. `position_writer` stores its position, `new_topic` and `schemas` fetch what
 //!   an event waits for, and `carry_over` keeps state between sessions.
 //! - [`observe`] serves the metrics, the health checks and the status page.
-//! - `read_back` reports an application that updates a row before its INSERT commits.
 //! - `verifier` runs continuous verification, sooner after one of the `incidents`.
 
 mod carry_over;
@@ -19,7 +18,6 @@ pub(crate) mod observe;
 mod parked;
 mod position_writer;
 mod publication;
-mod read_back;
 mod recovery;
 mod refused;
 mod reused_ids;

@@ -153,6 +153,8 @@ pub(crate) enum Fault {
     TransactionsSilent,
     /// The cutover trigger is needed, and cannot set the ownership column.
     Unfenceable,
+    /// A new stream could not have updates, and `postgres.updates` is not `false`.
+    UpdatesMissing,
     /// `wal_level` is not `logical`, nor `replica` on PostgreSQL 19 or later.
     WalLevel,
     /// No walsender is free for the worker.
@@ -199,8 +201,6 @@ pub(crate) enum Warning {
     KeySchema,
     /// The events of one key can have different key schemas.
     KeySubject,
-    /// An update came too late for the earlier rows of its transaction.
-    LateUpdate,
     /// Rows wait for a poller although the cutover is complete.
     LeftToPollers,
     /// A topic's `min.insync.replicas` is 1, or is not below its replication factor.
@@ -241,7 +241,7 @@ pub(crate) enum Warning {
     PublicationChanged,
     /// The publication covers all tables, so an outbox table can be excluded unnoticed.
     PublicationAllTables,
-    /// The publication has more than the inserts into the outbox tables.
+    /// The publication has more than the inserts and updates of the outbox tables.
     PublicationExcess,
     /// The publication may have been created or altered after the replication slot.
     PublicationYoungerThanSlot,
@@ -277,7 +277,7 @@ pub(crate) enum Warning {
     StandbySlot,
     /// A subscription replicates rows into an outbox table.
     Subscription,
-    /// No temporary file can be created for a large comparison.
+    /// No temporary file can be created for a large transaction or comparison.
     TemporaryDirectory,
     /// The server lacks its timeline history file.
     TimelineHistory,
@@ -311,6 +311,8 @@ pub(crate) enum Warning {
     UntestedVersion,
     /// Continuous verification has not found a matching record for some events.
     UnverifiedEvents,
+    /// The stream cannot apply every update, and `postgres.updates` is not `false`.
+    UpdatesMissing,
     /// Verification passes fail, lack a privilege, or do not run for another slot.
     VerificationDelayed,
     /// `max_slot_wal_keep_size` is below `max_wal_size`.
@@ -393,7 +395,7 @@ pub(crate) enum Note {
     TraceSettings,
     /// The role cannot see how long some transactions have been open.
     TransactionsHidden,
-    /// A row is published as it was inserted, without its transaction's updates.
+    /// A row is published as it was inserted, because that was chosen.
     UpdatesOff,
     /// Verification passes read more than 50 GB a day from the outbox tables.
     VerificationCost,

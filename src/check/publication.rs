@@ -19,8 +19,9 @@ use crate::setup::{
     publication::publication_may_be_newer,
 };
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
+use crate::state::slot::diagnosis;
 use crate::state::slot::position::{self, PositionRow};
-use crate::state::slot::{diagnosis, updates};
+use crate::state::slot::updates::{Intent, UpdateFacts};
 
 /// Checks the publication and each outbox table in it.
 pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Option<&PositionRow>) {
@@ -128,6 +129,10 @@ fn table_fault(
         }
         // Do not suggest adding a new table manually, which could lose rows. `init` adds it under a lock.
         Defect::NotPublished if is_new => return None,
+        Defect::NotPublished if what.hint().is_some() => {
+            let needed = "every outbox table in the publication, with a primary key";
+            return Some(Finding::of(Fault::PublicationWithoutTable, &what, needed));
+        }
         Defect::NotPublished => (
             Fault::PublicationWithoutTable,
             "every outbox table in the publication",
@@ -152,24 +157,29 @@ fn table_fault(
 
 /// Reports the tables on which UPDATE fails because they are published without a replica identity,
 /// and why the stream has no updates.
-pub(super) async fn updates(server: &Server, now: &Descriptor) -> Result<()> {
+pub(super) async fn updates(server: &Server) -> Result<()> {
     let (client, config) = (&server.sql.client, &server.config);
     for table in failing_tables(client, config).await? {
         let needed = "a primary key that is the replica identity";
         (server.findings).explain(Fault::ReplicaIdentity, &table, needed);
     }
     // The role might not be allowed to read the worker's tables, which another check reports.
-    if !config.tables.is_empty()
-        && let Ok(Some(why)) = updates::why_off(client, config, now).await
-    {
+    let Ok(facts) = UpdateFacts::read(client, config, Intent::Continue).await else {
+        return Ok(());
+    };
+    let needed = "a publication with updates, or postgres.updates = false";
+    if let Some(warning) = facts.warning() {
+        (server.findings).explain(Warning::UpdatesMissing, &warning, needed);
+    } else if let (false, Err(refusal)) = (facts.has_streamed(), facts.require()) {
+        (server.findings).explain(Fault::UpdatesMissing, &refusal.diagnostic(), needed);
+    } else if let Some(choice) = facts.choice().filter(|_| !config.tables.is_empty()) {
         let found = format!(
-            "a row is published as it was inserted, without its transaction's updates: {}",
-            why.message()
+            "a row is published as it was inserted, without its transaction's updates: {choice}"
         );
-        let fix = Step::new("none if each INSERT has the final values");
+        let turn_on = "set postgres.updates = true, restart the workers, and run";
         let found = Diagnostic::new(found)
-            .with_step(fix)
-            .with_steps(why.steps());
+            .with_hint("none if each INSERT has the final values")
+            .with_step(Step::with(turn_on, quote::Command::tailer("init")));
         let needed = "an application that does not update a row before its commit";
         server.findings.explain(Note::UpdatesOff, &found, needed);
     }

@@ -200,8 +200,6 @@ pub(crate) struct WorkerStatus {
     pub hazards: BTreeMap<String, String>,
     /// Set for an hour after the worker has found that the database might have lost published commits.
     pub lost_commits: Option<Diagnostic>,
-    /// Set once the worker has found that the application updates a row between its INSERT and its commit.
-    pub changed_before_commit: Option<Diagnostic>,
     /// Why the worker has given up its pool of producers, if it has.
     pub pool_failure: Option<Diagnostic>,
     /// Why trace spans are not exported, or have recently been dropped.

@@ -81,6 +81,7 @@ pub(super) fn slot(tracker: &mut SettingTracker, is_taken_over: bool) -> String 
     if is_taken_over {
         tracker.write("slot", &slot);
     }
+    tracker.file += "updates = false  # like Debezium, publish each row as it was inserted\n";
     if let Some(failover) = tracker.becomes("slot.failover", "postgres.failover") {
         tracker.file += &format!("failover = {}\n", failover.trim() == "true");
     }

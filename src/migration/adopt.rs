@@ -30,12 +30,13 @@ use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
 use crate::postgres::catalog::slot::database;
 use crate::setup::open_transactions::{open_transactions, xid_after_open_transactions};
-use crate::setup::{emitters, kafka, position, preconditions, publication};
+use crate::setup::{emitters, kafka, position, preconditions, publication, updates};
 use crate::setup::{init, migrations, options::InitOptions};
 use crate::signals::interruptible;
 use crate::state::audit::{self, AdoptDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::slot::diagnosis::StartProblem;
+use crate::state::slot::updates::Intent;
 use crate::state::tables::{self, Scope};
 use crate::worker_role::{grant_to_worker, require_worker_role};
 
@@ -246,10 +247,11 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     check_differences(args, if all_equal { Vec::new() } else { unsure }, &noticed)?;
     settings_verdict?;
 
+    updates::require(ctx, Intent::AdoptConnector).await?;
     kafka::validate_new_topics(ctx).await?;
     let epoch = init::create_topics_and_schema(ctx, &options).await?;
     grant_to_worker(ctx, &options).await?;
-    publication::create(ctx, config.postgres.updates == Some(true)).await?;
+    publication::create(ctx, Intent::AdoptConnector).await?;
     if args.dry_run {
         outln!(
             "-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped"

@@ -19,7 +19,6 @@ mod go_ahead;
 mod old_rows;
 mod permanent;
 mod preflight;
-mod read_back;
 mod rerun;
 pub(super) mod shared;
 mod trial;
@@ -56,6 +55,7 @@ use crate::state::rows::deletes;
 use crate::state::rows::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::slot::position;
 use crate::state::slot::snapshot::StateSnapshot;
+use crate::state::slot::updates::{Intent, UpdateFacts};
 use crate::worker_role::{grant_to_worker, print_column_grants, require_worker_role};
 
 /// If the pollers deliver nothing for this long, the command warns that they might not be running.
@@ -157,7 +157,6 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(ctx, setup, id, args.id_column.as_deref()).await?;
-        read_back::check(ctx, args.accept_differences).await?;
         return grant_to_worker(ctx, setup).await.map(drop);
     }
     if args.for_good {
@@ -225,6 +224,11 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     hazards::warn(hazards::check(config, to_drain).await);
     let mut needs_trigger = true;
     if let Some(ownership) = &triggered_before {
+        // A repeated cutover restores a stream that has begun, whatever has become of its tables.
+        let updates = UpdateFacts::read(ctx.client(), config, Intent::Continue).await?;
+        if !updates.has_streamed() {
+            updates.require()?;
+        }
         let is_intact = rerun::is_trigger_intact(ctx, tables).await?;
         if is_intact {
             rerun::update_triggers(ctx, tables).await?;
@@ -232,7 +236,6 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         if ownership.phase != OwnershipPhase::Streaming {
             needs_trigger = !is_intact;
         } else if is_intact && is_done(ctx, ownership, tables).await? {
-            read_back::check(ctx, args.accept_differences).await?;
             return grant_to_worker(ctx, setup).await.map(drop);
         } else {
             rerun::require_stream_caught_up(ctx).await?;
@@ -314,7 +317,6 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         print_column_grants(ctx, setup, &oids).await?;
     }
     if ctx.dry_run {
-        read_back::check(ctx, args.accept_differences).await?;
         print_plan(ctx, tables, args.drain).await
     } else {
         take_over(ctx, tables, args).await
@@ -481,7 +483,6 @@ async fn take_over(
     let ownership = Ownership::read(ctx.client(), ctx.slot_name()).await?;
     let mut ownership = ownership.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
     settle_pollers_rows(ctx, tables, &ownership, args.drain).await?;
-    read_back::check(ctx, args.accept_differences).await?;
     ownership.take_over(ctx.client()).await?;
     outln!("{}", boundary(ctx, &ownership, tables).await?);
     require_no_gap(ctx).await?;

@@ -51,6 +51,7 @@ use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::rows::standing::Standings;
 use crate::state::rows::watermark;
 use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::updates::{Decision, Intent, UpdateFacts};
 use crate::state::undelivered::not_streamed;
 use crate::state::undelivered::owed::Owed;
 
@@ -403,7 +404,11 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
             "to stream from this one instead, once the worker there is stopped",
         );
     }
-    if ctx.dry_run {
+    let updates = UpdateFacts::read(client, config, Intent::Recover).await?;
+    // Only a recovery can restore updates, because the slot has its events without them.
+    let has_lost_updates =
+        updates.require()? == Decision::TurnOn && !updates.has_streamed_without_updates();
+    if ctx.dry_run || has_lost_updates {
         return Ok(None);
     }
 

@@ -13,6 +13,7 @@ use crate::core::fork::is_random_id;
 use crate::core::outbox_event::ColumnName;
 use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::{self, Column, Message, Value};
+use crate::core::updates::UpdateError;
 use crate::error::{Error, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::postgres::catalog::descriptor::Descriptor;
@@ -105,7 +106,7 @@ async fn decoded_events(
     }?;
     let dropped = config.matches.dropped.iter().map(|dropped| dropped.oid);
     let oids = descriptor.table_oids().into_iter().chain(dropped);
-    let mut held = (updates::held_rows(client, config, oids).await?).unwrap_or_default();
+    let mut waiting = updates::waiting_rows(client, config, descriptor, oids).await?;
     let transaction = client.transaction().await.could_not(what)?;
     disable_timeouts(&transaction).await?;
     transaction.script(what, AS_STORED_SQL).await?;
@@ -145,8 +146,16 @@ async fn decoded_events(
             .await
             .could_not(what)?;
         let mut events = Vec::new();
-        for bytes in held.pass(rows.iter().map(|row| row.get(0))) {
-            let bytes = &*bytes;
+        for passed in waiting.pass(rows.iter().map(|row| row.get(0))) {
+            let bytes = match &passed {
+                Ok(bytes) => &**bytes,
+                // The worker halts there, and the event is listed with the values that it has so far.
+                Err(UpdateError::Unmatched(_)) => continue,
+                Err(e) => {
+                    return Err(Error::transient(e.to_string())
+                        .with_hint("make room there, or set TMPDIR to a writable directory"));
+                }
+            };
             if let [b'M', body @ ..] = bytes {
                 let message = LogicalMessage::decode(body).map_err(undecodable)?;
                 if is_in_range

@@ -18,10 +18,11 @@ use crate::recovery::{assessment::declined, replace_slot, report::RecoveryReport
 use crate::state::audit::{self, DropDetail, InitDetail};
 use crate::state::context::Context;
 use crate::state::rows::ownership::OwnershipPhase;
-use crate::state::slot::diagnosis;
+use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::recovery::{self, RecoveryFacts};
 use crate::state::slot::refusal::LastRefusal;
 use crate::state::slot::snapshot::StateSnapshot;
+use crate::state::slot::updates::{Intent, UpdateFacts};
 use crate::state::tables::{self, Scope};
 
 /// How long one attempt waits for older transactions, in PostgreSQL or in Kafka.
@@ -208,5 +209,7 @@ async fn setup_change(
     let mut problems = diagnosis::seal(slot, row)
         .into_iter()
         .chain(diagnosis::publication(config, row, now));
-    Ok(problems.next().map(|problem| problem.error().cause()))
+    let updates = UpdateFacts::read(client, config, Intent::Recover).await?;
+    let problem = (problems.next().map(StartProblem::error)).or_else(|| updates.require().err());
+    Ok(problem.map(|error| error.cause()))
 }

@@ -16,7 +16,7 @@ use crate::postgres::{
     catalog::slot::{drop_slot, read_slot},
 };
 use crate::recovery::{assessment::Doubt, rows::OutboxRows};
-use crate::state::slot::consistent_point;
+use crate::state::slot::{consistent_point, diagnosis};
 
 /// The SQLSTATEs of a slot that no retry can decode: its publication was recreated (before
 /// PostgreSQL 18), it was invalidated, or a WAL segment or a timeline history file is missing.
@@ -78,15 +78,23 @@ pub(super) async fn check<'a>(
                 rows.tables.iter().find(|new| new.name == table.name()),
             )
         });
+    // Without its updates, an event has another payload than its row.
+    let lacks_updates =
+        (plan.row.as_ref()).is_some_and(|row| diagnosis::slot_lacks_updates(config, row, now));
     let (mut deleted, mut replaced) = (0, None);
     for (oid, table) in configured.chain(dropped) {
         let coming = format!("FROM pg_temp.coming WHERE table_oid = {oid}");
         let count = table.map_or(format!("SELECT count(*) {coming}"), |table| {
-                let (column, identity) = slot_changes::identity(&table.standings.event);
+                let event = &table.standings.event;
+                let (column, mut values) = slot_changes::identity(event);
+                let mut columns = column.to_owned();
+                if !lacks_updates {
+                    columns += ", payload";
+                    values += &format!(", {}", slot_changes::payload_of_row(event));
+                }
                 format!(
                     "SELECT CASE WHEN EXISTS (SELECT {coming}) THEN (SELECT count(*) FROM (
-                       SELECT {column}, payload {coming} EXCEPT ALL SELECT {identity}, {} FROM {}) deleted) ELSE 0 END",
-                    slot_changes::payload_of_row(&table.standings.event),
+                       SELECT {columns} {coming} EXCEPT ALL SELECT {values} FROM {}) deleted) ELSE 0 END",
                     table.from
                 )
             });

@@ -29,6 +29,7 @@ use crate::setup::{
 use crate::state::audit::{self, InitDetail, InitDoneDetail};
 use crate::state::context::Context;
 use crate::state::rows::ownership;
+use crate::state::slot::updates::Intent;
 use crate::state::undelivered::not_streamed;
 
 pub(super) async fn create(
@@ -36,8 +37,7 @@ pub(super) async fn create(
     args: &InitOptions,
     epoch: i64,
 ) -> Result<RowCounts> {
-    let is_new_publication =
-        publication::create(ctx, ctx.config.postgres.updates != Some(false)).await?;
+    let is_new_publication = publication::create(ctx, Intent::StartAnew).await?;
     if ctx.dry_run {
         print_plan(ctx, args).await?;
         return Ok(RowCounts::default());

@@ -27,6 +27,7 @@ use crate::state::schema;
 use crate::state::schema::SlotRows;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::twins;
+use crate::state::slot::updates::Intent;
 use crate::state::undelivered::not_streamed::published_rows;
 
 /// The position row and the slot that exist before a setup.
@@ -65,6 +66,11 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
         (Some(row), Some(_)) if !args.start_over => SourceChanges::find(ctx, args, row).await?,
         _ => SourceChanges::default(),
     };
+    if slot.is_none() || args.start_over {
+        updates::require(ctx, Intent::StartAnew).await?;
+    } else {
+        updates::require_for_slot(ctx, &changes.added).await?;
+    }
     kafka::validate_new_topics(ctx).await?;
     if args.ownership_column.is_none() {
         kafka::check_topic_count(ctx).await?;

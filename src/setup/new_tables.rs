@@ -31,7 +31,7 @@ use crate::setup::publication::describe_suitable;
 use crate::setup::updates::Switch;
 use crate::state::audit::{self, AddTableDetail};
 use crate::state::context::Context;
-use crate::state::slot::position;
+use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::not_streamed;
 
 /// How many tables that match a pattern are locked and added at a time.
@@ -44,7 +44,7 @@ const ATTEMPTS_MIN: u32 = 3;
 const ADD: &str = "add the table to the publication";
 
 /// Removes the unsuitable new tables that match a pattern from `config`, and returns an error for
-/// each. A first setup keeps all tables, and so fails.
+/// each. A first setup removes only those that cannot have updates, and fails for the others.
 pub(crate) async fn leave_out_unsuitable(
     client: &Client,
     config: &mut Config,
@@ -52,19 +52,26 @@ pub(crate) async fn leave_out_unsuitable(
     let mut errors = Vec::new();
     // The setup reports a position row that it cannot read.
     if !config.patterns.is_empty()
-        && let Ok(Some(row)) = position::read(client, &config.postgres.slot).await
+        && let Ok(row) = position::read(client, &config.postgres.slot).await
     {
         let now = describe(client, config).await?;
         for table in std::mem::take(&mut config.tables) {
             let name = table.name();
-            if is_matched(&table) && !row.descriptor.tables.contains_key(&name) {
-                match check_suitable(client, &table, &now).await {
+            let is_new = |row: &PositionRow| !row.descriptor.tables.contains_key(&name);
+            if is_matched(&table) && row.as_ref().is_none_or(is_new) {
+                let checked = async {
+                    if row.is_some() {
+                        check_suitable(client, &table, &now).await?;
+                    }
+                    Switch::for_new_tables(client, &restricted(config, vec![table.clone()])).await
+                };
+                match checked.await {
                     Err(e) if e.kind == ErrorKind::Usage => {
                         errors.push(about_table(e, &name));
                         continue;
                     }
                     checked => checked?,
-                }
+                };
             }
             config.tables.push(table);
         }
@@ -149,7 +156,7 @@ async fn add_batch(
     outcome: &mut SetupOutcome,
 ) -> Result<()> {
     if ctx.dry_run {
-        let switch = Switch::for_tables(ctx.client(), config).await?;
+        let switch = Switch::for_new_tables(ctx.client(), config).await?;
         print_plan(args, config, switch.as_ref());
         return Ok(());
     }
@@ -275,8 +282,8 @@ async fn add_under_lock(
             rows_published: published,
             expired_events: expired,
         };
-        // Updates go off as an unsuitable table joins, or else its UPDATE statements would fail.
-        let switch = Switch::for_tables(&transaction, config).await?;
+        // A table might have lost its key since the first check, and its UPDATE statements must not fail.
+        let switch = Switch::for_new_tables(&transaction, config).await?;
         if let Some(switch) = &switch {
             switch.record(&transaction, config).await?;
         }

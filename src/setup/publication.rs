@@ -15,13 +15,13 @@ use crate::postgres::xid::long_age;
 use crate::postgres::{
     Query,
     catalog::descriptor::{Descriptor, publish_option, table_parameters},
-    catalog::updates::obstacle,
 };
 use crate::setup::locks::{lock_command, lock_out_writers, names};
-use crate::setup::updates::adjust_for_new_slot;
+use crate::setup::updates;
 use crate::state::audit::{PublicationVersion, SlotOrigin};
 use crate::state::context::Context;
 use crate::state::slot::position;
+use crate::state::slot::updates::{Decision, Intent};
 
 const READ: &str = "read the Debezium connector's publication";
 
@@ -37,15 +37,15 @@ pub(crate) async fn describe_suitable(client: &impl Query, config: &Config) -> R
     require_suitable(&now, config).map(|()| now)
 }
 
-/// Creates the publication unless a suitable one exists. Returns whether it was created. It includes
-/// updates if the caller `wants_updates` and the tables allow that.
-pub(crate) async fn create(ctx: &Context<'_>, wants_updates: bool) -> Result<bool> {
+/// Creates the publication unless a suitable one exists. Returns whether it was created.
+pub(crate) async fn create(ctx: &Context<'_>, intent: Intent) -> Result<bool> {
     let (name, tables) = (ctx.publication(), &ctx.config.tables);
     let now = ctx.describe().await?;
+    let decision = updates::require(ctx, intent).await?;
     if now.publication.is_some() || now.filtered {
         require_suitable(&now, ctx.config)?;
         outln!("kept publication {name}");
-        adjust_for_new_slot(ctx, wants_updates).await?;
+        updates::adjust_for_new_slot(ctx, decision).await?;
         if let Some(excess) = now.excess() {
             outln!(
                 "note: {excess}; the worker ignores and counts the changes that it does not need"
@@ -60,11 +60,10 @@ pub(crate) async fn create(ctx: &Context<'_>, wants_updates: bool) -> Result<boo
         list if list.is_empty() => (list, "no table yet".to_owned()),
         list => (format!(" FOR TABLE {list}"), list),
     };
-    let obstacle = obstacle(ctx.client(), ctx.config).await?;
     let create = format!(
         "CREATE PUBLICATION {}{clause} WITH ({}, publish_via_partition_root = true)",
         escape_identifier(name),
-        publish_option(wants_updates && obstacle.is_none())
+        publish_option(decision == Decision::TurnOn)
     );
     if ctx.dry_run {
         out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(tables));
@@ -77,11 +76,6 @@ pub(crate) async fn create(ctx: &Context<'_>, wants_updates: bool) -> Result<boo
     )
     .await?;
     outln!("created publication {name} for {members}");
-    if let Some(why) = obstacle.filter(|_| wants_updates) {
-        outln!(
-            "note: a row is published as it was inserted, without its transaction's updates: {why}"
-        );
-    }
     Ok(true)
 }
 

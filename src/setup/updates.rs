@@ -1,24 +1,47 @@
-//! Turns the publication's updates on if they are wanted and harmless, and otherwise off.
+//! Turns the publication's updates on or off, as [`UpdateFacts::decide`] says.
 
 use postgres_protocol::escape::escape_identifier;
 
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::catalog::descriptor::{describe, publish_option};
-use crate::postgres::catalog::updates::{obstacle, unsuitable_table};
+use crate::postgres::catalog::updates::unsuitable_table;
 use crate::postgres::{self, CouldNot, Query};
+use crate::setup::existing_rows::{is_matched, restricted};
 use crate::state::context::Context;
-use crate::state::schema;
-use crate::state::slot::{position, updates};
+use crate::state::slot::position;
+use crate::state::slot::updates::{Decision, Intent, UpdateFacts};
 
 const CHANGE: &str = "change whether the publication includes updates";
 
-/// Whether publication `$1` includes updates. It has no row if the role does not own it, or if it
-/// has other operations, which show that it also serves another consumer.
-const HAS_UPDATES: &str = "SELECT pubupdate FROM pg_publication
-    WHERE pubname = $1::text AND pubinsert AND NOT pubdelete AND NOT pubtruncate AND pg_has_role(pubowner, 'USAGE')";
+/// Returns what is to be done about the updates, or fails if the command must not continue. Call this
+/// before changing anything.
+pub(crate) async fn require(ctx: &Context<'_>, intent: Intent) -> Result<Decision> {
+    (UpdateFacts::read(ctx.client(), ctx.config, intent).await?).require()
+}
+
+/// Works like [`require`] for a slot that exists, to which the tables `added` are to be added.
+pub(super) async fn require_for_slot(ctx: &Context<'_>, added: &[TableConfig]) -> Result<()> {
+    let client = ctx.client();
+    if !added.is_empty() {
+        Switch::for_new_tables(client, &restricted(ctx.config, added.to_vec())).await?;
+    }
+    let facts = UpdateFacts::read(client, ctx.config, Intent::Continue).await?;
+    // One streamed table of a pattern must not hold up the others, so `adjust` only warns of it.
+    let named = Vec::from_iter(
+        ctx.config
+            .tables
+            .iter()
+            .filter(|it| !is_matched(it))
+            .cloned(),
+    );
+    if facts.has_streamed() && unsuitable_table(client, &named).await?.is_none() {
+        return Ok(());
+    }
+    facts.require().map(drop)
+}
 
 /// A change of the publication's `publish` option.
 pub(super) enum Switch {
@@ -27,38 +50,24 @@ pub(super) enum Switch {
 }
 
 impl Switch {
-    /// Returns the change that the tables of `config` call for, if this slot may make it.
-    pub(super) async fn find(
-        client: &impl Query,
-        config: &Config,
-        are_wanted: bool,
-    ) -> Result<Option<Self>> {
-        let (slot, name) = (&config.postgres.slot, &config.postgres.publication);
-        let Some(has_updates) = client.optional(CHANGE, HAS_UPDATES, &[name]).await? else {
-            return Ok(None);
-        };
-        let is_shared =
-            schema::exists(client).await? && position::is_shared(client, slot, name).await?;
-        Ok(match (has_updates, obstacle(client, config).await?) {
-            (false, None) if are_wanted && !is_shared => Some(Switch::On),
-            // Switching back to an adopted connector needs its publication unchanged.
-            (true, _) if !are_wanted && config.postgres.updates.is_none() => None,
-            (true, None) if !are_wanted && !is_shared => Some(Switch::Off(None)),
-            (true, why) if config.postgres.row_filter => Some(Switch::Off(why)),
-            // The publication's other tables might be there for a subscriber that needs their updates.
-            (true, Some(_)) => Self::for_tables(client, config).await?,
-            _ => None,
-        })
+    fn of(decision: Decision) -> Option<Self> {
+        match decision {
+            Decision::TurnOn => Some(Switch::On),
+            Decision::TurnOff(harm) => Some(Switch::Off(harm)),
+            Decision::Keep | Decision::Warn(_) | Decision::Refuse(_) => None,
+        }
     }
 
-    /// Returns the change that keeps the UPDATE statements of these tables working. It is made in a
-    /// shared publication too, whose other workers then examine it.
-    pub(super) async fn for_tables(client: &impl Query, config: &Config) -> Result<Option<Self>> {
-        let name = &config.postgres.publication;
-        if client.optional(CHANGE, HAS_UPDATES, &[name]).await? != Some(true) {
-            return Ok(None);
-        }
-        Ok((unsuitable_table(client, config).await?).map(|why| Switch::Off(Some(why))))
+    /// Returns the change that keeps the UPDATE statements of the tables of `config` working as they
+    /// join, or fails if the user has not allowed it. It is made in a shared publication too, whose
+    /// other workers then examine it.
+    pub(super) async fn for_new_tables(
+        client: &impl Query,
+        config: &Config,
+    ) -> Result<Option<Self>> {
+        let facts = UpdateFacts::read(client, config, Intent::Continue).await?;
+        facts.require_for_new_tables()?;
+        Ok(Self::of(facts.decide()).filter(|switch| matches!(switch, Switch::Off(Some(_)))))
     }
 
     pub(super) fn statement(&self, config: &Config) -> String {
@@ -92,7 +101,7 @@ impl Switch {
             ),
             Switch::Off(why) => outln!(
                 "turned updates off in publication {name}: a row is published as it was inserted, because {}",
-                (why.as_ref()).map_or("postgres.updates is not true", |why| why.message())
+                (why.as_ref()).map_or("postgres.updates is false", |why| why.message())
             ),
         }
     }
@@ -100,8 +109,8 @@ impl Switch {
 
 /// Switches the updates of an existing publication just before a new slot is created, whose position
 /// row will record the result.
-pub(super) async fn adjust_for_new_slot(ctx: &Context<'_>, are_wanted: bool) -> Result<()> {
-    if let Some(switch) = Switch::find(ctx.client(), ctx.config, are_wanted).await? {
+pub(super) async fn adjust_for_new_slot(ctx: &Context<'_>, decision: Decision) -> Result<()> {
+    if let Some(switch) = Switch::of(decision) {
         ctx.execute(CHANGE, &switch.statement(ctx.config)).await?;
         if !ctx.dry_run {
             switch.announce(ctx.config);
@@ -110,20 +119,25 @@ pub(super) async fn adjust_for_new_slot(ctx: &Context<'_>, are_wanted: bool) -> 
     Ok(())
 }
 
-/// Turns updates off if they make UPDATE statements fail. The caller records the result.
-pub(crate) async fn end_if_harmful(ctx: &Context<'_>) -> Result<()> {
-    let are_wanted = updates::are_wanted(ctx.client(), ctx.config).await?;
-    match Switch::find(ctx.client(), ctx.config, are_wanted).await? {
-        Some(Switch::Off(Some(_))) => adjust_for_new_slot(ctx, are_wanted).await,
-        _ => Ok(()),
+/// Works like [`adjust_for_new_slot`], but only restores the updates that a stream has lost, or ends
+/// those that do harm.
+pub(crate) async fn adjust_for_recovery(ctx: &Context<'_>) -> Result<()> {
+    let facts = UpdateFacts::read(ctx.client(), ctx.config, Intent::Recover).await?;
+    match facts.require()? {
+        Decision::TurnOn if facts.has_streamed_without_updates() => Ok(()),
+        Decision::TurnOff(None) => Ok(()),
+        decision => adjust_for_new_slot(ctx, decision).await,
     }
 }
 
 /// Switches the updates of a slot that has a position row, if that is called for.
 pub(super) async fn adjust(ctx: &mut Context<'_>) -> Result<()> {
     let config = ctx.config;
-    let are_wanted = updates::are_wanted(ctx.client(), config).await?;
-    let Some(switch) = Switch::find(ctx.client(), config, are_wanted).await? else {
+    let facts = UpdateFacts::read(ctx.client(), config, Intent::Continue).await?;
+    let Some(switch) = Switch::of(facts.decide()) else {
+        facts
+            .warning()
+            .inspect(|warning| outln!("warning: {warning}"));
         return Ok(());
     };
     if ctx.dry_run {

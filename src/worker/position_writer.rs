@@ -53,6 +53,8 @@ pub(super) enum Request {
     /// Reads the server's progress, and whether this transaction is still open.
     ServerProgress(Option<u32>),
     CheckTables,
+    /// Checks that the publication has not lost its updates.
+    CheckPublication,
 }
 
 /// A result or notification that the position writer sends to the session.
@@ -73,6 +75,8 @@ pub(super) enum WriterEvent {
     ServerProgress(ServerProgress),
     /// The position row has no table that the session does not know.
     TablesKnown,
+    /// The publication has kept its updates up to this LSN.
+    PublicationUnchanged(Lsn),
     /// Dropped tables were removed from the position row.
     TablesForgotten,
     /// An operator has asked to retry or skip parked events.
@@ -241,6 +245,9 @@ impl WriterTask {
             Request::CheckTables => {
                 store.tables.check_known(connection).await?;
                 WriterEvent::TablesKnown
+            }
+            Request::CheckPublication => {
+                WriterEvent::PublicationUnchanged(store.check_updates(connection).await?)
             }
         })
     }

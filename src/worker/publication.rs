@@ -3,7 +3,8 @@
 //!
 //! Operators and their tools often reapply the same settings. The catalogs then show a change, but
 //! not whether rows were missed. `test_decoding` ignores publications, so a copy of the slot with
-//! that plugin returns every insert since the position, and pgoutput must return as many.
+//! that plugin returns every insert since the position, and pgoutput must return as many. The
+//! same goes for the updates of a transaction that inserts, if the stream has updates.
 
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use tokio_postgres::error::SqlState;
 use super::carry_over::CarryOver;
 use crate::config::Config;
 use crate::core::fallback::{Doubt, FallbackReason};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, updates_missing};
 use crate::output::Waiter;
 use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::postgres::catalog::slot::with_slot_copy;
 use crate::state::slot::diagnosis::{self, StartProblem};
-use crate::state::slot::position;
+use crate::state::slot::{position, updates};
 use crate::state::tables;
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
@@ -40,11 +41,19 @@ pub(super) async fn check(
         ));
     }
     for problem in diagnosis::publication(config, row, &now) {
-        let StartProblem::PublicationAltered(what) = problem else {
-            return Err(problem.error());
+        let needs_updates = accepted.has_updates() && updates::are_wanted(client, config).await?;
+        let what = match problem {
+            StartProblem::PublicationAltered(what) => *what,
+            StartProblem::UpdatesLost(what) if !needs_updates => what.into(),
+            problem => return Err(problem.error()),
         };
-        if !accept_if_none_missed(client, config, &mut accepted, &now).await? {
-            return Err(StartProblem::PublicationChanged(what).error());
+        match accept_if_none_missed(client, config, &mut accepted, &now, needs_updates).await? {
+            Excluded::Nothing => {}
+            Excluded::Rows => return Err(StartProblem::publication_changed(what).error()),
+            Excluded::Updates => {
+                let detail = "the change excluded updates of new rows from the stream";
+                return Err(updates_missing(what.with_detail(detail)));
+            }
         }
         tracing::warn!(
             publication,
@@ -84,8 +93,8 @@ pub(super) async fn check(
     Ok(accepted)
 }
 
-/// Returns the number of inserts that pgoutput omits, whether an unknown table was written to, and
-/// the number of open writers.
+/// Returns the numbers of inserts and updates that pgoutput omits, whether an unknown table was written
+/// to, and the number of open writers. An update counts only in a transaction that inserts.
 ///
 /// `$1` is the slot, `$2` its copy, `$3` the publication, `$4` the OIDs of the outbox tables, `$5`
 /// those with their partitions, and `$6` the writers that might have ended.
@@ -96,21 +105,23 @@ pub(super) async fn check(
 const MISSED_SQL: &str = r#"
 WITH upto AS MATERIALIZED (SELECT pg_current_wal_insert_lsn() AS lsn),
 logged AS MATERIALIZED (
-  SELECT lsn, xid, data = 'COMMIT' AS ends, (regexp_match(data, '^table ((?:"(?:[^"]|"")*"|[^".]+)\.(?:"(?:[^"]|"")*"|[^":]+)): INSERT: '))[1] AS name
+  SELECT lsn, xid, data = 'COMMIT' AS ends, regexp_match(data, '^table ((?:"(?:[^"]|"")*"|[^".]+)\.(?:"(?:[^"]|"")*"|[^":]+)): (I|U)(?:NSERT|PDATE): ') AS name_and_kind
   FROM pg_logical_slot_peek_changes($2::text::name, (SELECT lsn FROM upto), NULL, 'include-xids', '0', 'skip-empty-xacts', '1')),
 streamed AS MATERIALIZED (
-  SELECT lsn, xid, count(*) AS rows
+  SELECT lsn, xid, chr(get_byte(data, 0)) AS kind, count(*) AS rows
   FROM pg_logical_slot_peek_binary_changes($1::text::name, (SELECT lsn FROM upto), NULL,
          'proto_version', '1', 'publication_names', quote_ident($3))
-  WHERE get_byte(data, 0) = 73 AND substring(data FROM 2 FOR 4) IN (SELECT oidsend(oid) FROM unnest($4::oid[]) oid)
-  GROUP BY 1, 2),
-written AS (
-  SELECT lsn, xid, count(*) AS rows
+  WHERE get_byte(data, 0) IN (ascii('I'), ascii('U')) AND substring(data FROM 2 FOR 4) IN (SELECT oidsend(oid) FROM unnest($4::oid[]) oid)
+  GROUP BY 1, 2, 3),
+written AS MATERIALIZED (
+  SELECT lsn, xid, name_and_kind[2] AS kind, count(*) AS rows
   FROM logged JOIN pg_class c ON c.oid = ANY ($5::oid[]) JOIN pg_namespace n ON n.oid = c.relnamespace
-  WHERE name = quote_ident(n.nspname) || '.' || quote_ident(c.relname) GROUP BY 1, 2)
-SELECT (SELECT coalesce(sum(w.rows - coalesce(s.rows, 0)), 0)::bigint FROM written w LEFT JOIN streamed s USING (lsn, xid)
-        WHERE w.rows <> coalesce(s.rows, 0)),
-       EXISTS (SELECT name FROM logged WHERE name IS NOT NULL
+  WHERE name_and_kind[1] = quote_ident(n.nspname) || '.' || quote_ident(c.relname) GROUP BY 1, 2, 3),
+omitted AS (SELECT xid, kind, w.rows - coalesce(s.rows, 0) AS rows FROM written w LEFT JOIN streamed s USING (lsn, xid, kind)
+            WHERE w.rows <> coalesce(s.rows, 0))
+SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM omitted WHERE kind = 'I'),
+       (SELECT coalesce(sum(rows), 0)::bigint FROM omitted WHERE kind = 'U' AND xid IN (SELECT xid FROM written WHERE kind = 'I')),
+       EXISTS (SELECT name_and_kind[1] FROM logged WHERE name_and_kind[2] = 'I'
                EXCEPT SELECT quote_ident(n.nspname) || '.' || quote_ident(c.relname)
                       FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace),
        (SELECT count(*) FROM unnest($6::text[]) writer WHERE NOT EXISTS (SELECT FROM logged WHERE ends AND xid::text = writer))"#;
@@ -133,8 +144,15 @@ const WRITERS_TIMEOUT: Duration = Duration::from_secs(1);
 const SET_SCAN_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // the query returns no text
 const RESET_SCAN_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF8'";
 
+/// What a change of the publication might have kept from the stream.
+enum Excluded {
+    Nothing,
+    Rows,
+    Updates,
+}
+
 /// Records the new publication definition, in the position row and in `accepted`, if the change
-/// excluded no row. Returns whether it did.
+/// excluded nothing that the worker needs.
 ///
 /// Fails with a transient error if the slot is in use, or if an earlier writer to the outbox is
 /// still open, because its rows can be decoded only after it commits.
@@ -143,24 +161,26 @@ async fn accept_if_none_missed(
     config: &Config,
     accepted: &mut Descriptor,
     now: &Descriptor,
-) -> Result<bool> {
+    needs_updates: bool,
+) -> Result<Excluded> {
     match missed(client, config, accepted, now).await {
-        Ok((0, 0)) => {
+        Ok((0, 1.., _)) if needs_updates => return Ok(Excluded::Updates),
+        Ok((0, _, 0)) => {
             accepted.publication = now.publication.clone();
             accepted.tables.extend(now.tables.clone()); // dropped tables stay until they are forgotten
             if position::accept_same_tables(client, &config.postgres.slot, accepted).await? {
-                return Ok(true);
+                return Ok(Excluded::Nothing);
             }
             return Err(Error::transient(
                 "the outbox tables changed while this worker was checking the WAL",
             ));
         }
-        Ok((0, _)) => {
+        Ok((0, ..)) => {
             return Err(Error::transient(
                 "the publication was changed, and a transaction that wrote to the outbox table before the change is still open",
             ));
         }
-        Ok((rows, _)) => tracing::warn!(
+        Ok((rows, ..)) => tracing::warn!(
             rows,
             "the publication change excluded outbox rows from the replication stream"
         ),
@@ -171,17 +191,17 @@ async fn accept_if_none_missed(
             e.line()
         ),
     }
-    Ok(false)
+    Ok(Excluded::Rows)
 }
 
-/// Returns the number of inserts that pgoutput does not return, and the number of writers whose
-/// commit is not in the WAL yet.
+/// Returns the numbers of inserts and updates that pgoutput does not return, and the number of writers
+/// whose commit is not in the WAL yet.
 async fn missed(
     client: &Client,
     config: &Config,
     accepted: &Descriptor,
     now: &Descriptor,
-) -> Result<(i64, i64)> {
+) -> Result<(i64, i64, i64)> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     let tables = now.table_oids();
     let mut heaps = tables.clone();
@@ -198,25 +218,26 @@ async fn missed(
     let what = "inspect the WAL";
     // An asynchronous commit can be decoded only after the WAL is flushed.
     position::flush_wal(client, slot).await?;
-    let (rows, has_unknown_table, open) = with_slot_copy(client, what, slot, |copy| async move {
-        client.script(what, SET_SCAN_LIMIT).await?;
-        let scanned = client
-            .one(
-                what,
-                MISSED_SQL,
-                &[slot, &copy, publication, &tables, &heaps, &writers],
-            )
-            .await;
-        client.script(what, RESET_SCAN_LIMIT).await?;
-        scanned
-    })
-    .await?;
+    let (rows, updates, has_unknown_table, open) =
+        with_slot_copy(client, what, slot, |copy| async move {
+            client.script(what, SET_SCAN_LIMIT).await?;
+            let scanned = client
+                .one(
+                    what,
+                    MISSED_SQL,
+                    &[slot, &copy, publication, &tables, &heaps, &writers],
+                )
+                .await;
+            client.script(what, RESET_SCAN_LIMIT).await?;
+            scanned
+        })
+        .await?;
     if has_unknown_table {
         return Err(Error::transient(
             "the WAL contains inserts into a table that has since been dropped or renamed",
         ));
     }
-    Ok((rows, open))
+    Ok((rows, updates, open))
 }
 
 /// Waits briefly for the outbox's current writers. Returns those that are still open, or are

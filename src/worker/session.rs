@@ -255,6 +255,7 @@ impl Session {
             }
             Ok(WriterEvent::Staged(last)) => state.relay.quarantine_mut().mark_staged(last),
             Ok(WriterEvent::Subtransactions(are_intact)) => state.streams.verified(are_intact),
+            Ok(WriterEvent::PublicationUnchanged(wal_end)) => state.publication_checked(wal_end),
             Ok(WriterEvent::TablesKnown) => {
                 if let Some(transactions) = &mut self.transactions {
                     transactions.commit(&pipeline.producer)?;
@@ -366,7 +367,6 @@ impl Session {
             }
         }
         pipeline.counters.tick(state);
-        pipeline.read_back.tick();
         health.tick(state, pipeline, carry);
         Ok(())
     }

@@ -14,7 +14,6 @@ use super::carry_over::CarryOver;
 use super::new_topic::TopicResolver;
 use super::position_writer::PositionWriter;
 use super::position_writer::notes::NoteWriter;
-use super::read_back::ReadBack;
 use super::schemas::SchemaResolver;
 use super::session::Session;
 use super::session::counters::Counters;
@@ -149,15 +148,8 @@ pub(super) async fn start(
     destination.producer.spread(&leaders);
     let counters = Counters::new(config, carry);
     let host = sql.endpoint.to_string();
-    let held_rows = in_time(updates::held_rows(
-        &sql.client,
-        config,
-        accepted.table_oids(),
-    ))
-    .await?;
-    let lacks_updates = in_time(updates::why_off(&sql.client, config, &accepted))
-        .await?
-        .is_some();
+    let oids = accepted.table_oids();
+    let waiting_rows = in_time(updates::waiting_rows(&sql.client, config, &accepted, oids)).await?;
     let stored = in_time(TopicNotes::read(&sql.client, config, slot)).await?;
     let notes = NoteWriter::new(
         config,
@@ -189,7 +181,7 @@ pub(super) async fn start(
     let limits = limits(config, &producer, sender_timeout, carry.silences);
     let mut state = carry.startup.session_state(relay, claim, limits);
     state.streams = StreamedTransactions::new(stream_mode);
-    state.rows = held_rows.unwrap_or_default();
+    state.rows = waiting_rows;
     for (topic, &bytes) in size_limits.iter().chain(&carry.batch_limits) {
         producer.limit_batches(topic, bytes);
         state.limit_batches(topic, bytes);
@@ -198,12 +190,6 @@ pub(super) async fn start(
         state.publish_in_transactions(TRANSACTION_MAX);
     }
     let pipeline = Pipeline {
-        read_back: ReadBack::start(
-            config,
-            stream.walsender,
-            carry.status.clone(),
-            lacks_updates,
-        ),
         source: Source {
             stream,
             encoding,

@@ -18,7 +18,6 @@ pub mod partitioners;
 pub mod patterns;
 pub mod pool;
 pub mod quarantine;
-pub mod read_back;
 pub mod record_bytes;
 pub mod sender_choice;
 pub mod senders;

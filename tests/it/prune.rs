@@ -637,9 +637,13 @@ fn a_row_that_was_updated_into_the_row_filter_is_kept_after_a_promotion() {
     env.sql(&format!(
         "CREATE PUBLICATION {publication} FOR TABLE outbox_event WHERE (event_type <> 'Draft') WITH (publish = 'insert')"
     ));
-    env.configure(set().postgres("row_filter = true").outbox(format!(
-        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nother_rows = true\n"
-    )));
+    env.configure(
+        set()
+            .postgres("row_filter = true\nupdates = false")
+            .outbox(format!(
+                "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nother_rows = true\n"
+            )),
+    );
     env.init();
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'Draft', '1')");

@@ -23,7 +23,7 @@ use outbox_tailer::core::start_check::{Checkpoint, Server, StartError};
 use outbox_tailer::core::startup::{Claim, Startup, Step};
 use outbox_tailer::core::streaming::{Replay, StreamMode, StreamedTransactions};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::updates::HeldRows;
+use outbox_tailer::core::updates::{Released, WaitingOptions, WaitingRows};
 use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, UnpublishableEvent};
 
 use crate::broker::PARTITIONS;
@@ -509,7 +509,12 @@ impl Start {
         let mut line = opening.session_state(relay, taken, env.settings.bounds);
         line.streams = StreamedTransactions::new(self.mode(env));
         if env.settings.has_updates {
-            line.rows = HeldRows::new([crate::wire::OUTBOX_OID], 1 << 20, usize::MAX);
+            let options = WaitingOptions {
+                buffer_bytes: env.rng.choice([64, 500, 1 << 20]).unwrap(),
+                file: Box::new(Disk::new(env.faulty(4).then(|| env.rng.u64(..4000)))),
+                ..WaitingOptions::default()
+            };
+            line.rows = WaitingRows::new([crate::wire::OUTBOX_OID], options);
         }
         if self.producer.is_some() {
             line.publish_in_transactions(Duration::from_millis(50));

@@ -20,7 +20,7 @@ use crate::core::start_check::consistent_point::{
     ConsistencyCheck, ConsistencyGap, Signal, Verdict,
 };
 use crate::core::{Lsn, plural::counted, quote::Command};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, updates_missing};
 use crate::outbox::reading::{Restarts, lock_tables};
 use crate::outbox::{slot_changes, unproven::PassedWatermark};
 use crate::output::print;
@@ -33,7 +33,7 @@ use crate::state::context::{Context, Lock};
 use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::slot::consistent_point;
-use crate::state::slot::diagnosis::StartProblem;
+use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::snapshot::StateSnapshot;
 
@@ -277,6 +277,12 @@ impl GapEvidence {
         }
         if let Some(problem) = now.problem_message(publication) {
             return Err(Error::usage(problem).with_hint("then run this command again"));
+        }
+        if diagnosis::slot_lacks_updates(config, &self.row, now) {
+            let what = format!(
+                "replication slot {name} has rows without the updates of their transactions"
+            );
+            return Err(Error::usage(updates_missing(what.into()).diagnostic()));
         }
         let mut causes = Vec::from_iter(self.mismatch.clone());
         if let DescriptorDiff::Changed(what) = accepted.difference(now, publication) {

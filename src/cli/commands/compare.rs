@@ -20,6 +20,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, descriptor::table_parameters};
 use crate::predecessor::{self, BUILT_AT_COMMIT, PollerKind, Subject, Survey};
+use crate::state::slot::updates::UpdateFacts;
 use crate::state::tables::{self, Scope};
 
 /// The file to which the steps tell the user to save a new configuration.
@@ -207,6 +208,8 @@ async fn plan(
     report
         .choices
         .extend(unsuitable.iter().map(Diagnostic::to_string));
+    let updates = UpdateFacts::before_setup(&server.sql.client, config).await?;
+    (report.choices).extend(updates.require().err().map(|refusal| refusal.line()));
     // After the takeover, no poller waits for a due time any more.
     let delayed = delayed::Signs::read(&server.sql.client, config).await?;
     (report.choices).extend(delayed.notes.iter().map(Diagnostic::to_string));

@@ -22,7 +22,7 @@ use crate::core::record::{Record, Unpublishable};
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::schemas::{InputKind, encode_column_key};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::updates::{Held, HeldRows};
+use crate::core::updates::{Released, UpdateError, WaitingRows};
 use crate::core::{Lsn, Relay, RelayError, Sources, UnpublishableEvent};
 use crate::core::{
     avro::schema_id, pgoutput::texts, plural::counted, quarantine::QuarantinedEvent, quote,
@@ -110,13 +110,14 @@ async fn show_records(
     };
     let mut relay = Relay::with_options(sources, options);
     relay.set_quarantine(quarantine::read(client, slot, config.worker.quarantine_limit).await?);
-    let rows = updates::held_rows(client, config, row.descriptor.table_oids()).await?;
+    let oids = row.descriptor.table_oids();
+    let rows = updates::waiting_rows(client, config, &row.descriptor, oids).await?;
     let (mut stream, end) = stream_slot_copy(ctx, encoding.is_some()).await?;
     let schemas = SchemaFetcher::new(config);
     let mut preview = Preview {
         config,
         args,
-        rows: rows.unwrap_or_default(),
+        rows,
         relay,
         encoding,
         has_kafka,
@@ -249,7 +250,7 @@ async fn stream_slot_copy(ctx: &Context<'_>, as_stored: bool) -> Result<(Replica
 struct Preview<'a> {
     config: &'a Config,
     args: &'a PeekArgs,
-    rows: HeldRows,
+    rows: WaitingRows,
     relay: Relay,
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
     encoding: Option<Utf8Converter>,
@@ -266,20 +267,22 @@ impl Preview<'_> {
         // as a synchronous standby.
         let nothing = Lsn::from(0);
         let mut silence = Duration::ZERO;
+        let failed = |error: UpdateError| from_relay_error(error.into());
         loop {
             while let Some(received) = stream.take()? {
                 match received {
                     StreamMessage::Wal { lsn, .. } if lsn > end => return Ok(false),
                     StreamMessage::Wal { lsn, data } => {
-                        if !self.rows.hold(lsn, &data) && !self.show(data).await? {
+                        let waits = self.rows.hold(lsn, &data).map_err(failed)?;
+                        if !waits && !self.show(data, None).await? {
                             return Ok(true);
                         }
-                        while let Some(Held::Message {
-                            bytes, inserted, ..
-                        }) = self.rows.release()
-                        {
-                            self.relay.inserted = inserted;
-                            if !self.show(bytes.into()).await? {
+                        while let Some(released) = self.rows.release().map_err(failed)? {
+                            if let Released::Message {
+                                bytes, inserted, ..
+                            } = released
+                                && !self.show(bytes.into(), inserted.as_deref()).await?
+                            {
                                 return Ok(true);
                             }
                         }
@@ -311,11 +314,11 @@ impl Preview<'_> {
     }
 
     /// Prints the record of a pgoutput message, if it has one. Returns whether more are wanted.
-    async fn show(&mut self, mut data: Bytes) -> Result<bool> {
+    async fn show(&mut self, mut data: Bytes, inserted: Option<&[u8]>) -> Result<bool> {
         if let Some(encoding) = &self.encoding {
             data = encoding.utf8(data).await?;
         }
-        let Some(record) = self.record(&data).await? else {
+        let Some(record) = self.record(&data, inserted).await? else {
             return Ok(true);
         };
         let is_open = print(&record.render(self.args.json)?)?;
@@ -342,10 +345,14 @@ impl Preview<'_> {
     }
 
     /// Processes one pgoutput message, and returns its record if it has one that is to be shown.
-    async fn record(&mut self, data: &[u8]) -> Result<Option<PeekedRecord>> {
+    async fn record(
+        &mut self,
+        data: &[u8],
+        inserted: Option<&[u8]>,
+    ) -> Result<Option<PeekedRecord>> {
         let Some(mut outcome) = self
             .relay
-            .read(data, Duration::ZERO)
+            .read_updated(data, inserted, Duration::ZERO)
             .map_err(from_relay_error)?
         else {
             return Ok(None);

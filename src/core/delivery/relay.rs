@@ -89,10 +89,6 @@ use crate::core::wal::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
 /// ```
 pub struct Relay {
     pub driver: Driver,
-    /// The original of the next Insert message, if [updates](crate::core::updates) were applied to
-    /// it. The witness record has its id, so that any session can recognize the row. It also shows
-    /// to whom the cutover trigger has given the row.
-    pub inserted: Option<Vec<u8>>,
     relations: Relations,
     pub(in crate::core) messages: MessageSource,
     replay: ReplayState,
@@ -170,7 +166,6 @@ impl Relay {
             messages: MessageSource::new(&router),
             non_transactional: 0,
             driver: Driver::new(router, None),
-            inserted: None,
             relations: Relations::default(),
             replay: ReplayState::default(),
             transaction: None,
@@ -259,6 +254,11 @@ impl Relay {
         self.transaction.as_ref().map(|open| open.begin)
     }
 
+    /// Returns whether this is the OID of an outbox table.
+    pub(in crate::core) fn has_table(&self, oid: u32) -> bool {
+        (self.driver.router.tables.iter()).any(|table| table.mapping.oid == oid)
+    }
+
     /// Returns whether the inserts into this table are ignored.
     pub(crate) fn is_other_table(&self, relation: &Relation) -> bool {
         let mut tables = self.driver.router.tables.iter();
@@ -299,6 +299,18 @@ impl Relay {
         bytes: &'a [u8],
         now: Duration,
     ) -> Result<Option<Outcome<'a>>, RelayError> {
+        self.read_updated(bytes, None, now)
+    }
+
+    /// Works like [`Relay::read`] for an Insert message to which [updates](crate::core::updates) were
+    /// applied. The witness record has the id of the `inserted` message, so that any session can
+    /// recognize the row. That message also shows to whom the cutover trigger has given the row.
+    pub fn read_updated<'a>(
+        &'a mut self,
+        bytes: &'a [u8],
+        inserted: Option<&[u8]>,
+        now: Duration,
+    ) -> Result<Option<Outcome<'a>>, RelayError> {
         self.assert_settled();
         let at = || {
             self.transaction
@@ -307,7 +319,7 @@ impl Relay {
         };
         match pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at: at(), source })? {
             Message::Insert { relation, new } => {
-                return self.insert(relation, new, bytes, now).map(Some);
+                return self.insert(relation, new, bytes, inserted, now).map(Some);
             }
             Message::Begin(begin) => {
                 if self
@@ -412,6 +424,7 @@ impl Relay {
         relation: u32,
         row: Tuple<'a>,
         message: &[u8],
+        original: Option<&[u8]>,
         now: Duration,
     ) -> Result<Outcome<'a>, RelayError> {
         let transaction = self
@@ -427,8 +440,7 @@ impl Relay {
         transaction.rows += 1;
         let mut origin = transaction.origin(None);
         transaction.events += u64::from(is_outbox);
-        let original = self.inserted.take();
-        let inserted = match original.as_deref().map(pgoutput::decode) {
+        let inserted = match original.map(pgoutput::decode) {
             Some(Ok(Message::Insert { new, .. })) => new,
             _ => row,
         };

@@ -14,7 +14,7 @@ use crate::core::start::start_check::Checkpoint;
 use crate::core::wal::event_position::{EventPosition, Lsn};
 use crate::core::wal::fallback::ReadProgress;
 use crate::core::wal::streaming::{Replay, StreamedTransactions};
-use crate::core::wal::updates::{Held, HeldRows};
+use crate::core::wal::updates::{Released, WaitingRows};
 
 /// WAL without events advances the position only past this size, unless a command waits for it.
 pub(crate) const IDLE_ADVANCE_BYTES: u64 = 64 << 10;
@@ -122,6 +122,21 @@ pub enum SessionAction {
     End,
 }
 
+/// The next step for the messages that have waited for their transaction's commit.
+#[derive(Debug)]
+pub enum Due {
+    /// Pass this to [`SessionState::read`] or [`Relay::ignore`].
+    Released(Released),
+    /// Do what [`Replay::Verify`] describes.
+    Verify(Vec<u32>),
+    /// End the session if the publication might have lost its updates. Otherwise call
+    /// [`SessionState::publication_checked`].
+    ///
+    /// The stream does not show a missing Update. But after `ALTER PUBLICATION` the server describes
+    /// each table again, so the rows that follow a description wait for this check.
+    PublicationCheck,
+}
+
 /// Decides what a streaming session does next. It performs no I/O and reads no clock.
 ///
 /// The caller passes in replication messages, delivery reports and the results of writes, each with
@@ -166,7 +181,10 @@ pub struct SessionState {
     /// The broker rejected a record for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
     pub streams: StreamedTransactions,
-    pub rows: HeldRows,
+    pub rows: WaitingRows,
+    /// The publication had its recorded operations when the WAL ended here. It is `None` while the
+    /// answer to [`Due::PublicationCheck`] is outstanding.
+    publication_checked: Option<Lsn>,
     /// Whether the caller has asked for a session with another protocol version.
     is_switch_requested: bool,
     /// The checkpoint that was last requested for the witness.
@@ -216,7 +234,8 @@ impl SessionState {
             flush,
             untaken: false,
             streams: StreamedTransactions::default(),
-            rows: HeldRows::default(),
+            rows: WaitingRows::default(),
+            publication_checked: Some(Lsn::from(0)),
             is_switch_requested: false,
             record: Checkpoint::empty(),
             limits,
@@ -393,9 +412,19 @@ impl SessionState {
     /// Returns whether another message of the replication stream may be decoded.
     pub fn has_room(&self, now: Duration) -> bool {
         (!self.is_ending() || self.is_finishing(now))
-            && self.streams.is_readable()
+            && self.is_readable()
             && (!self.is_switch_requested || self.relay.is_in_transaction())
             && self.relay.driver.has_room()
+    }
+
+    /// Returns whether no [`Due`] step waits for an answer, and no fallback is needed.
+    pub fn is_readable(&self) -> bool {
+        self.streams.is_readable() && self.publication_checked.is_some()
+    }
+
+    /// Takes the answer to [`Due::PublicationCheck`]. `wal_end` must be read before the catalogs.
+    pub fn publication_checked(&mut self, wal_end: Lsn) {
+        self.publication_checked = Some(wal_end);
     }
 
     /// Ends the session after the current transaction, so that the next one can use another
@@ -431,30 +460,35 @@ impl SessionState {
     /// `false`, and the caller must pass it to [`SessionState::read`].
     #[inline]
     pub fn hold(&mut self, lsn: Lsn, data: &[u8]) -> Result<bool, RelayError> {
-        Ok(self.streams.hold(data, &self.relay)? || self.rows.hold(lsn, data))
+        Ok(self.streams.hold(data, &self.relay)? || self.rows.hold(lsn, data)?)
     }
 
     /// Returns the next step for the held messages. It precedes any further message from the server,
     /// including keepalives. The relay must have no pending event.
     #[inline]
-    pub fn replay(&mut self) -> Option<Replay> {
+    pub fn replay(&mut self) -> Result<Option<Due>, RelayError> {
         loop {
-            match self.rows.release() {
-                Some(Held::Message {
+            let commit_lsn = || self.relay.transaction().map(|begin| begin.commit_lsn);
+            if self.rows.take_redescribed() && commit_lsn() >= self.publication_checked {
+                self.publication_checked = None;
+                return Ok(Some(Due::PublicationCheck));
+            }
+            if let Some(released) = self.rows.release()? {
+                return Ok(Some(Due::Released(released)));
+            }
+            let released = match self.streams.replay() {
+                None => return Ok(None),
+                Some(Replay::Verify(xids)) => return Ok(Some(Due::Verify(xids))),
+                Some(Replay::Message(lsn, bytes)) if self.rows.hold(lsn, &bytes)? => continue,
+                Some(Replay::Ignored(changes)) if self.rows.hold_ignored(changes)? => continue,
+                Some(Replay::Message(lsn, bytes)) => Released::Message {
                     lsn,
                     bytes,
-                    inserted,
-                }) => {
-                    self.relay.inserted = inserted;
-                    return Some(Replay::Message(lsn, bytes));
-                }
-                Some(Held::Ignored(changes)) => return Some(Replay::Ignored(changes)),
-                None => match self.streams.replay()? {
-                    Replay::Message(lsn, bytes) if self.rows.hold(lsn, &bytes) => {}
-                    Replay::Ignored(changes) if self.rows.hold_ignored(changes) => {}
-                    step => return Some(step),
+                    inserted: None,
                 },
-            }
+                Some(Replay::Ignored(changes)) => Released::Ignored(changes),
+            };
+            return Ok(Some(Due::Released(released)));
         }
     }
 
@@ -473,15 +507,16 @@ impl SessionState {
         self.reply_requested_at = None;
     }
 
-    /// Handles one XLogData message, as [`Relay::read`] does.
+    /// Handles one XLogData message, as [`Relay::read_updated`] does.
     pub fn read<'a>(
         &'a mut self,
         lsn: Lsn,
         data: &'a [u8],
+        inserted: Option<&[u8]>,
         now: Duration,
     ) -> Result<Option<Outcome<'a>>, RelayError> {
         self.note_received(lsn);
-        self.relay.read(data, now)
+        self.relay.read_updated(data, inserted, now)
     }
 
     fn note_received(&mut self, lsn: Lsn) {

@@ -20,16 +20,13 @@ pub enum Hazard {
     MissingPayload,
     /// A logical decoding message has none of the configured prefixes.
     IgnoredPrefix,
-    /// An update might concern a row of its transaction that is no longer held.
-    LateUpdate,
 }
 
 impl Hazard {
-    pub const ALL: [Self; 4] = [
+    pub const ALL: [Self; 3] = [
         Self::ExpiredTimestamp,
         Self::MissingPayload,
         Self::IgnoredPrefix,
-        Self::LateUpdate,
     ];
 
     /// Returns the name of the finding, which is also the value of the metric's label.
@@ -49,9 +46,6 @@ impl Hazard {
             Self::IgnoredPrefix => format!(
                 "prefix {names} is not configured, so the message is ignored and cannot be recovered"
             ),
-            Self::LateUpdate => format!(
-                "an update of {names} came too late for its transaction's earlier rows, so a record might lack its committed values"
-            ),
         }
     }
 
@@ -65,9 +59,6 @@ impl Hazard {
             }
             Self::IgnoredPrefix => {
                 "add an [[outbox]] section for each prefix to publish; the whole prefix must match, without wildcards"
-            }
-            Self::LateUpdate => {
-                "raise worker.update_buffer_bytes, or alter the table in a transaction of its own; `outbox-tailer verify` lists the records that differ"
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Once the changes that a walsender has decoded exceed `logical_decoding_work_mem`, it sends those
 //! of the largest open transaction in a block, instead of spilling them to disk. This module holds
-//! the outbox rows of such transactions, and the updates that follow them. At Stream Commit it
+//! the outbox rows of such transactions, and the updates of those rows. At Stream Commit it
 //! replays them between a Begin and a Commit message, so the [`Relay`] sees what protocol version 1
 //! would have sent, and gives each event the same position and ordinal.
 //! In any [`Doubt`] it stops, and the caller must [fall back](crate::core::wal::fallback) to
@@ -14,10 +14,12 @@
 //! after a Stream Commit is read until its replay is complete, so no position passes its events.
 
 mod held;
+mod keys;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use held::{ENTRY_BYTES, Entry, HeldTransaction};
+use keys::RowKeys;
 
 use crate::core::delivery::relay::{IgnoredChanges, Relay, RelayError};
 use crate::core::mapping::hazards::Hazards;
@@ -79,13 +81,13 @@ pub struct StreamedTransactions {
     doubt: Option<Doubt>,
     /// In a fallback: the current transaction's commit LSN, and the size of its outbox rows.
     measured: Option<(Lsn, usize)>,
+    measured_keys: RowKeys,
     last_large: Option<Lsn>,
 }
 
 struct Description {
     serial: u64,
     message: Box<[u8]>,
-    is_outbox: bool,
 }
 
 /// A transaction whose Stream Commit has arrived.
@@ -165,7 +167,7 @@ impl StreamedTransactions {
         };
         match (Control::decode(bytes).map_err(malformed)?, self.block) {
             (None, None) => {
-                self.note_relation(bytes, relay);
+                self.note_relation(bytes);
                 return Ok(false);
             }
             (None, Some(top)) => self.change(top, bytes, limit, relay).map_err(malformed)?,
@@ -186,13 +188,13 @@ impl StreamedTransactions {
                     self.give_up(xid, FallbackReason::Unexpected);
                 }
             }
-            (Some(Control::Commit { xid, commit }), None) => self.commit(xid, commit, relay),
+            (Some(Control::Commit { xid, commit }), None) => self.commit(xid, commit),
             (Some(Control::Abort { xid, subxid }), None) if xid == subxid => drop(self.take(xid)),
             (Some(Control::Abort { xid, subxid }), None) => {
                 if let Some(held) = self.open.get_mut(&xid) {
                     self.bytes -= held.roll_back(xid, subxid);
                     if held.entries.is_empty() {
-                        self.open.remove(&xid);
+                        self.take(xid);
                     }
                 }
             }
@@ -226,10 +228,15 @@ impl StreamedTransactions {
         }
         let held = self.open.entry(top).or_default();
         let (mut entry, mut ignored) = (None, IgnoredChanges::default());
+        let key_bytes = held.keys.bytes();
+        if change.tag != b'R' {
+            held.keys.identities.end_descriptions();
+        }
         match change.tag {
             b'R' => {
                 let (oid, message) = (relation_oid(change.body)?, change.to_plain());
                 held.is_outbox.insert(oid, is_outbox(&message, relay));
+                (held.keys.identities).describe(oid, change.body, relay.has_table(oid));
                 self.serial += 1;
                 entry = Some(Entry::Relation {
                     oid,
@@ -243,17 +250,18 @@ impl StreamedTransactions {
                     self.give_up(top, FallbackReason::Memory);
                     return Ok(());
                 }
-                Some(true) => entry = Some(Entry::Change(change.to_plain().into())),
+                Some(true) => {
+                    let message = change.to_plain();
+                    held.keys.insert(&message);
+                    entry = Some(Entry::Change(message.into()));
+                }
                 Some(false) => ignored.inserts = 1,
                 None => {
                     self.give_up(top, FallbackReason::Unexpected);
                     return Ok(());
                 }
             },
-            // Without a held row, an update is of an older one, such as a poller's.
-            b'U' if held.has_rows
-                && held.is_outbox.get(&relation_oid(change.body)?) != Some(&false) =>
-            {
+            b'U' if (held.keys).needs(change.body, relay.driver.router.row_bytes_max) => {
                 if bytes.len() > limit {
                     self.give_up(top, FallbackReason::Memory);
                     return Ok(());
@@ -265,6 +273,9 @@ impl StreamedTransactions {
             b'T' => ignored.truncates = 1,
             other => return Err(DecodeError::UnknownType(other)),
         }
+        let new_key_bytes = held.keys.bytes() - key_bytes;
+        held.bytes += new_key_bytes;
+        self.bytes += new_key_bytes;
         self.bytes += held.push(change.xid, entry.unwrap_or(Entry::Ignored(ignored)));
         if self.bytes > limit {
             let largest = self.open.iter().max_by_key(|(_, held)| held.bytes);
@@ -284,7 +295,7 @@ impl StreamedTransactions {
     /// The server now assumes that the transaction's Relation messages apply to later transactions
     /// too (`cleanup_rel_sync_cache` in `pgoutput.c`), unless it has described the table again in
     /// the meantime. In that case the replay ends by restoring the newer description.
-    fn commit(&mut self, xid: u32, commit: Commit, relay: &Relay) {
+    fn commit(&mut self, xid: u32, commit: Commit) {
         let held = self.take(xid);
         let subtransactions = held.subtransactions(xid);
         let mut entries = held.entries;
@@ -307,7 +318,7 @@ impl StreamedTransactions {
                     serial: newer.serial,
                     message: newer.message.clone(),
                 }),
-                _ => self.describe(oid, serial, message, relay),
+                _ => self.describe(oid, serial, message),
             }
         }
         entries.extend(restored.into_iter().map(|entry| (xid, entry)));
@@ -325,20 +336,19 @@ impl StreamedTransactions {
     }
 
     /// Records a message outside a block if it is a Relation message.
-    fn note_relation(&mut self, bytes: &[u8], relay: &Relay) {
+    fn note_relation(&mut self, bytes: &[u8]) {
         if let [b'R', body @ ..] = bytes
             && let Ok(oid) = relation_oid(body)
         {
             self.serial += 1;
-            self.describe(oid, self.serial, bytes, relay);
+            self.describe(oid, self.serial, bytes);
         }
     }
 
-    fn describe(&mut self, oid: u32, serial: u64, message: &[u8], relay: &Relay) {
+    fn describe(&mut self, oid: u32, serial: u64, message: &[u8]) {
         let description = Description {
             serial,
             message: message.into(),
-            is_outbox: is_outbox(message, relay),
         };
         self.relations.insert(oid, description);
     }
@@ -416,17 +426,19 @@ impl StreamedTransactions {
     /// Adds a message of protocol version 1 to the size that its transaction would take if it were
     /// held. The relay reports a malformed message.
     fn measure(&mut self, bytes: &[u8], limit: usize, relay: &Relay) {
+        let keys = &mut self.measured_keys;
+        if !matches!(bytes, [b'R' | b'Y', ..]) {
+            keys.identities.end_descriptions();
+        }
         match (bytes, &mut self.measured) {
-            ([b'U', ..], Some((_, 0))) => {}
-            ([b'I' | b'U', body @ ..], Some((commit_lsn, size))) => {
-                if let Ok(oid) = relation_oid(body)
-                    && self
-                        .relations
-                        .get(&oid)
-                        .is_some_and(|table| table.is_outbox)
-                {
+            ([tag @ (b'I' | b'U'), body @ ..], Some((commit_lsn, size))) if *size <= limit => {
+                let is_held = match tag {
+                    b'I' => keys.insert(bytes),
+                    _ => keys.needs(body, relay.driver.router.row_bytes_max),
+                };
+                if is_held {
                     *size += ENTRY_BYTES + bytes.len();
-                    if *size > limit {
+                    if *size + keys.bytes() > limit {
                         self.last_large = Some(*commit_lsn);
                     }
                 }
@@ -434,9 +446,13 @@ impl StreamedTransactions {
             ([b'B', ..], _) => {
                 if let Ok(Message::Begin(begin)) = pgoutput::decode(bytes) {
                     self.measured = Some((begin.commit_lsn, 0));
+                    keys.begin_transaction();
                 }
             }
-            _ => self.note_relation(bytes, relay),
+            ([b'R', body @ ..], _) if let Ok(oid) = relation_oid(body) => {
+                keys.identities.describe(oid, body, relay.has_table(oid));
+            }
+            _ => {}
         }
     }
 }

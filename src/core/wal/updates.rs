@@ -1,87 +1,71 @@
 //! Gives each inserted row the values with which its transaction has committed it.
 //!
-//! From a transaction's first outbox row until its Commit, [`HeldRows`] keeps the messages in their
+//! From a transaction's first outbox row until its Commit, [`WaitingRows`] keeps the messages in their
 //! order, and applies each Update to the row that has its key. A reader then sees one Insert with the
-//! final values, in the place of the original one. Any other Update passes, and publishes nothing.
+//! final values, in the place of the original one. An Update of an older row passes, and publishes
+//! nothing. If an Update could be of either, the stream ends with an [`UnmatchedUpdate`].
 //!
 //! The server sends only committed transactions, without their rolled-back savepoints. Streamed
 //! ones must go through [`streaming`](super::streaming) first.
+//!
+//! `identity` decides which key a row has, and `index` finds the row by it. `queue` stores both in a
+//! buffer of `spill`, which keeps what exceeds the memory limit in a file.
+
+pub(super) mod identity;
+mod index;
+mod queue;
+mod spill;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+
+use identity::{Identities, Key};
+pub use identity::{Mismatch, UNCUT_VALUE_BYTES, UnmatchedUpdate};
+use index::{Holder, KeyIndex};
+pub use queue::Released;
+use queue::{Entry, Kind, Queue};
+use spill::SpillBuffer;
+pub use spill::{SpillError, SpillFile};
 
 use crate::core::delivery::relay::IgnoredChanges;
-use crate::core::mapping::hazards::{Hazard, Hazards};
 use crate::core::wal::event_position::Lsn;
 use crate::core::wal::pgoutput::stream::relation_oid;
-use crate::core::wal::pgoutput::update::{RowIdentity, Update};
+use crate::core::wal::pgoutput::update::Update;
 use crate::core::wal::pgoutput::{self, Message, Tuple};
 
-/// The memory that is charged for an entry besides its message: its place in a queue that may be
-/// half empty, its place among the keys, and the allocator's overhead.
-const ENTRY_BYTES: usize = 2 * size_of::<Held>() + 96;
+/// The number of entries that one call indexes, so that a large transaction does not keep the caller
+/// from its other work.
+const ENTRIES_AT_ONCE: usize = 64;
 
-/// A part of a transaction.
-#[derive(Debug)]
-pub enum Held {
-    Message {
-        lsn: Lsn,
-        bytes: Vec<u8>,
-        /// The original Insert message, if `bytes` is a row that was updated.
-        inserted: Option<Vec<u8>>,
-    },
-    /// Changes of a streamed transaction, of which only the number and the place matter.
-    Ignored(IgnoredChanges),
+/// The reason why a transaction's rows cannot get their committed values.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UpdateError {
+    /// The rows keep their values, and reading can continue if those do not matter.
+    #[error(transparent)]
+    Unmatched(Box<UnmatchedUpdate>),
+    #[error("could not keep a large transaction in a temporary file: {0}")]
+    Spill(#[from] SpillError),
 }
 
-impl Held {
-    /// An updated row is charged for the larger of its versions, so it takes at most twice that.
-    fn charge(&self) -> usize {
-        match self {
-            Held::Message {
-                bytes, inserted, ..
-            } => ENTRY_BYTES + bytes.len().max(inserted.as_ref().map_or(0, Vec::len)),
-            Held::Ignored(_) => ENTRY_BYTES,
+/// The settings of [`WaitingRows`].
+pub struct WaitingOptions {
+    /// The most memory that the rows and the index of their keys take. The rest goes to `file`.
+    pub buffer_bytes: usize,
+    pub file: Box<dyn SpillFile>,
+    /// A larger row might have been shortened, and an update must not make it seem whole.
+    pub row_bytes_max: usize,
+    /// A random number, which keys the hash function.
+    pub secret: u128,
+}
+
+impl Default for WaitingOptions {
+    fn default() -> Self {
+        WaitingOptions {
+            buffer_bytes: usize::MAX,
+            file: Box::new(Vec::new()),
+            row_bytes_max: usize::MAX,
+            secret: 0,
         }
-    }
-
-    fn row(&self) -> Option<(u32, Tuple<'_>)> {
-        match self {
-            Held::Message { bytes, .. } if bytes.starts_with(b"I") => match pgoutput::decode(bytes)
-            {
-                Ok(Message::Insert { relation, new }) => Some((relation, new)),
-                _ => None, // the reader reports it
-            },
-            _ => None,
-        }
-    }
-}
-
-#[derive(Default)]
-struct Table {
-    /// The body of its last Relation message, and what that says.
-    description: Option<(Vec<u8>, RowIdentity)>,
-    /// The number of the first entry with that description.
-    described_at: u64,
-    /// Whether a partition has another identity, so that an Update can omit a change of the key.
-    has_odd_partition: bool,
-    /// The number of each held row by its key.
-    keys: BTreeMap<Vec<u8>, u64>,
-    /// The last transaction that has inserted a row.
-    inserted_in: Option<u64>,
-    /// The last transaction with a row to which no update can be applied any more.
-    missed_in: Option<u64>,
-}
-
-impl Table {
-    /// Returns the identity if it proves which row an Update is of.
-    fn identity(&self) -> Option<&RowIdentity> {
-        let (_, identity) = self.description.as_ref()?;
-        (identity.has_key() && !self.has_odd_partition).then_some(identity)
-    }
-
-    fn key_of(&self, row: Tuple<'_>) -> Option<Vec<u8>> {
-        self.identity()?.key_of(row)
     }
 }
 
@@ -89,248 +73,280 @@ impl Table {
 ///
 /// Call [`release`](Self::release) until it returns nothing. Then pass the next message to
 /// [`hold`](Self::hold), and read it at once unless it was held.
-#[derive(Default)]
-pub struct HeldRows {
-    /// The late updates that the caller has not taken yet.
-    pub hazards: Hazards,
-    tables: BTreeMap<u32, Table>,
-    /// Above this many bytes, the oldest entries are released before the commit.
-    limit: usize,
-    /// A larger message might have been shortened, and an update must not make it seem whole.
+pub struct WaitingRows {
+    tables: BTreeSet<u32>,
+    identities: Identities,
     row_bytes_max: usize,
-    entries: VecDeque<Held>,
-    bytes: usize,
-    /// The number of the first entry, counted over all transactions.
-    first: u64,
-    /// The rows before this number are in the `keys` of their tables. Only an Update advances it,
-    /// so that a transaction without one pays nothing for them.
-    indexed: u64,
-    has_keys: bool,
-    /// Whether all entries are due.
-    is_draining: bool,
-    /// The table that was just described. A partition's description follows that of its table
-    /// (`maybe_send_schema` in `pgoutput.c`).
-    described: Option<u32>,
-    lacks_key: bool,
-    /// Counts the transactions.
-    transaction: u64,
+    queue: Queue,
+    transaction: Transaction,
+    /// Whether a table was described since [`Self::take_redescribed`].
+    is_redescribed: bool,
 }
 
-impl HeldRows {
+/// The state of the transaction whose rows wait. Offsets are those of entries in the queue.
+#[derive(Default)]
+struct Transaction {
+    keys: KeyIndex,
+    /// The rows before this offset are in `keys`. Only an Update advances it, so that a transaction
+    /// without one pays nothing for them.
+    indexed: u64,
+    unindexed_rows: u64,
+    /// The body of an Update message that waits until all rows are indexed.
+    deferred: Option<Vec<u8>>,
+    /// For each table whose columns have changed, the offset before which rows have the earlier ones.
+    altered: BTreeMap<u32, u64>,
+    /// The offset of the next entry to release, once the Commit message has arrived.
+    released: Option<u64>,
+}
+
+impl Default for WaitingRows {
+    fn default() -> Self {
+        Self::new([], WaitingOptions::default())
+    }
+}
+
+impl WaitingRows {
     /// Holds the rows of the tables with these OIDs.
-    pub fn new(tables: impl IntoIterator<Item = u32>, limit: usize, row_bytes_max: usize) -> Self {
-        HeldRows {
-            tables: (tables.into_iter().map(|oid| (oid, Table::default()))).collect(),
-            limit,
-            row_bytes_max,
-            ..Self::default()
+    pub fn new(tables: impl IntoIterator<Item = u32>, options: WaitingOptions) -> Self {
+        let buffer = SpillBuffer::new(options.buffer_bytes, options.file);
+        WaitingRows {
+            tables: tables.into_iter().collect(),
+            identities: Identities::new(options.secret),
+            row_bytes_max: options.row_bytes_max,
+            queue: Queue { buffer },
+            transaction: Transaction::default(),
+            is_redescribed: false,
         }
     }
 
     /// Takes a message of protocol version 1. Returns `false` if the caller must read it now.
     #[inline]
-    pub fn hold(&mut self, lsn: Lsn, message: &[u8]) -> bool {
-        let mut is_held = !self.entries.is_empty();
-        let described = self.described.take_if(|_| !message.starts_with(b"Y"));
+    pub fn hold(&mut self, lsn: Lsn, message: &[u8]) -> Result<bool, UpdateError> {
+        if !matches!(message, [b'R' | b'Y', ..]) {
+            self.identities.end_descriptions();
+        }
+        let mut kind = Kind::Message;
         match message {
-            [b'I', body @ ..] => {
-                let (is_large, transaction) = (self.is_too_large(message), self.transaction);
-                if let Some(table) = self.table(body) {
-                    table.inserted_in = Some(transaction);
-                    // A row can have a gigabyte, so one that cannot wait is copied only to keep the order.
-                    if is_large {
-                        table.missed_in = Some(transaction);
-                    }
-                    is_held |= !is_large;
-                    self.is_draining = is_large && is_held;
-                }
+            [b'I', body @ ..]
+                if relation_oid(body).is_ok_and(|oid| self.identities.note_insert(oid)) =>
+            {
+                kind = Kind::Row;
+                self.transaction.unindexed_rows += 1;
             }
-            [b'U', body @ ..] => return self.update(body),
-            [b'R', body @ ..] => self.describe(body, described),
-            [b'B', ..] => self.transaction += 1,
-            [b'C', ..] => {
-                self.is_draining = is_held;
-                if std::mem::take(&mut self.has_keys) {
-                    (self.tables.values_mut()).for_each(|table| table.keys.clear());
-                }
-            }
-            [b'D' | b'T', ..] => return false, // they are only counted
+            [b'U', body @ ..] => return self.hold_update(body),
+            [b'R', body @ ..] => self.describe(body),
+            [b'B', ..] => self.identities.begin_transaction(),
+            [b'D' | b'T', ..] => return Ok(false), // they are only counted
             _ => {}
         }
-        if is_held {
-            self.push(Held::Message {
-                lsn,
-                bytes: message.to_vec(),
-                inserted: None,
-            });
+        if kind != Kind::Row && !self.has_rows() {
+            return Ok(false);
         }
-        is_held
+        self.queue.push(kind, lsn, message)?;
+        if message.starts_with(b"C") {
+            // A full disk must not interrupt the transaction once a part of it is published.
+            self.queue.buffer.flush()?;
+            self.transaction.released = Some(0);
+        }
+        Ok(true)
     }
 
     /// Works like [`Self::hold`] for the changes that a streamed transaction has only counted.
-    pub(in crate::core) fn hold_ignored(&mut self, changes: IgnoredChanges) -> bool {
-        let is_held = !self.entries.is_empty();
-        if is_held {
-            self.push(Held::Ignored(changes));
+    pub(in crate::core) fn hold_ignored(
+        &mut self,
+        changes: IgnoredChanges,
+    ) -> Result<bool, UpdateError> {
+        self.identities.end_descriptions();
+        if self.has_rows() {
+            self.queue.push_ignored(changes)?;
         }
-        is_held
+        Ok(self.has_rows())
     }
 
-    /// Returns the oldest entry if its transaction is complete, or if the limit is exceeded.
+    /// Returns the next part of a transaction that is complete. Before that, it can return empty
+    /// parts while it works on an Update.
     #[inline]
-    pub fn release(&mut self) -> Option<Held> {
-        if !self.is_draining && self.bytes <= self.limit {
-            return None;
+    pub fn release(&mut self) -> Result<Option<Released>, UpdateError> {
+        if self.transaction.deferred.is_some() {
+            return self.continue_update().map(Some);
         }
-        let entry = self.entries.pop_front()?;
-        if let Held::Message { bytes, .. } = &entry
-            && let [b'I', body @ ..] = &bytes[..]
-        {
-            let (number, transaction) = (self.first, self.transaction);
-            let row = self.has_keys.then(|| entry.row()).flatten();
-            if let Some(table) = self.table(body) {
-                table.missed_in = Some(transaction);
-                if let Some(key) = row.and_then(|(_, row)| table.key_of(row))
-                    && table.keys.get(&key) == Some(&number)
-                {
-                    table.keys.remove(&key);
-                }
-            }
+        let Some(at) = self.transaction.released else {
+            return Ok(None);
+        };
+        let entry = self.queue.entry(at)?;
+        let released = self.queue.release(&entry)?;
+        self.transaction.released = Some(entry.end());
+        if entry.end() == self.queue.buffer.len() {
+            self.queue.buffer.clear();
+            self.transaction = Transaction::default();
         }
-        self.first += 1;
-        self.bytes -= entry.charge();
-        if self.entries.is_empty() {
-            self.is_draining = false;
-            self.entries.shrink_to(1024);
-        }
-        Some(entry)
+        Ok(Some(released))
     }
 
     /// Holds and releases for a reader that needs only the messages themselves.
     pub fn pass<'a>(
         &mut self,
         mut messages: impl Iterator<Item = &'a [u8]>,
-    ) -> impl Iterator<Item = Cow<'a, [u8]>> {
-        std::iter::from_fn(move || {
-            loop {
-                if let Some(Held::Message { bytes, .. }) = self.release() {
-                    return Some(bytes.into());
-                }
-                let message = messages.next()?;
-                if !self.hold(0.into(), message) {
-                    return Some(message.into());
-                }
+    ) -> impl Iterator<Item = Result<Cow<'a, [u8]>, UpdateError>> {
+        let mut next = move || loop {
+            match self.release()? {
+                Some(Released::Message { bytes, .. }) => return Ok(Some(bytes.into())),
+                Some(Released::Ignored(_)) => {}
+                None => match messages.next() {
+                    Some(message) if self.hold(0.into(), message)? => {}
+                    message => return Ok(message.map(Cow::from)),
+                },
             }
-        })
+        };
+        std::iter::from_fn(move || next().transpose())
     }
 
-    /// Returns whether the stream has had a table to whose rows no update can be applied.
-    pub fn lacks_key(&self) -> bool {
-        self.lacks_key
+    /// Returns whether a transaction is about to be released, and an outbox table was described since
+    /// this last returned `true`.
+    #[inline]
+    pub(in crate::core) fn take_redescribed(&mut self) -> bool {
+        self.transaction.released == Some(0) && std::mem::take(&mut self.is_redescribed)
     }
 
-    fn is_too_large(&self, message: &[u8]) -> bool {
-        message.len() > self.limit.min(self.row_bytes_max)
+    fn has_rows(&self) -> bool {
+        self.queue.buffer.len() > 0
     }
 
-    fn table(&mut self, body: &[u8]) -> Option<&mut Table> {
-        self.tables.get_mut(&relation_oid(body).ok()?)
-    }
-
-    fn push(&mut self, entry: Held) {
-        self.bytes += entry.charge();
-        self.entries.push_back(entry);
-    }
-
-    fn next_number(&self) -> u64 {
-        self.first + self.entries.len() as u64
-    }
-
-    /// Takes the body of a Relation message. The server repeats one whenever its cache is
-    /// invalidated. Only after a real change do later updates not fit the earlier rows.
-    fn describe(&mut self, body: &[u8], previous: Option<u32>) {
-        let (next, transaction) = (self.next_number(), self.transaction);
-        let (oid, identity) = (relation_oid(body).ok(), RowIdentity::decode(body).ok());
-        if let Some(table) = oid.and_then(|oid| self.tables.get_mut(&oid)) {
-            if (table.description.as_ref()).is_none_or(|(known, _)| known != body) {
-                table.description = identity.map(|identity| (body.into(), identity));
-                table.described_at = next;
-                table.keys.clear();
-                if table.inserted_in == Some(transaction) {
-                    table.missed_in = Some(transaction);
-                }
-            }
-            self.lacks_key |= table.identity().is_none();
-            self.described = oid;
-        } else if let Some(root) = previous.and_then(|oid| self.tables.get_mut(&oid))
-            && identity.is_some_and(|partition| partition.uses_index)
-        {
-            (root.has_odd_partition, self.lacks_key) = (true, true);
+    fn describe(&mut self, body: &[u8]) {
+        let Ok(oid) = relation_oid(body) else {
+            return; // the reader reports it
+        };
+        let is_outbox = self.tables.contains(&oid);
+        self.is_redescribed |= is_outbox;
+        if self.identities.describe(oid, body, is_outbox) && self.has_rows() {
+            (self.transaction.altered).insert(oid, self.queue.buffer.len());
         }
     }
 
-    /// Applies the body of an Update message to the held row that has its key, and returns whether
-    /// there is one.
-    fn update(&mut self, body: &[u8]) -> bool {
-        let transaction = Some(self.transaction);
-        if self
-            .table(body)
-            .is_none_or(|it| it.inserted_in != transaction)
-        {
-            return false;
+    fn hold_update(&mut self, body: &[u8]) -> Result<bool, UpdateError> {
+        if !relation_oid(body).is_ok_and(|oid| self.identities.has_rows(oid)) {
+            return Ok(false);
         }
         let Ok(update) = Update::decode(body) else {
-            return false; // the reader reports it
+            return Ok(false); // the reader reports it
         };
-        self.index();
-        let Some(table) = self.tables.get_mut(&update.relation) else {
-            return false;
-        };
-        let old_key = table.key_of(update.old.unwrap_or(update.new));
-        let number = old_key.and_then(|key| table.keys.remove(&key));
-        let entry = number.and_then(|number| self.entries.get_mut((number - self.first) as usize));
-        let updated = entry.and_then(|entry| Some((update.apply(entry.row()?.1)?, entry)));
-        let (Some(number), Some((updated, entry))) = (number, updated) else {
-            // Deletes are not published, so an older row can take the key of a held one.
-            if let Some(key) = table.key_of(update.new) {
-                table.keys.remove(&key);
-            }
-            if let Some(identity) = table.identity()
-                && table.missed_in == transaction
-            {
-                self.hazards.record(Hazard::LateUpdate, &identity.table);
-            }
-            return false;
-        };
-        self.is_draining = updated.len() > self.row_bytes_max;
-        self.bytes -= entry.charge();
-        if let Held::Message {
-            bytes, inserted, ..
-        } = entry
-        {
-            let before = std::mem::replace(bytes, updated);
-            inserted.get_or_insert(before);
+        if self.index_rows()? {
+            return self.apply(&update);
         }
-        self.bytes += entry.charge();
-        let key = entry.row().and_then(|(_, row)| table.key_of(row));
-        table.keys.extend(key.map(|key| (key, number)));
-        true
+        self.transaction.deferred = Some(body.to_vec());
+        Ok(true)
     }
 
-    /// Adds the keys of the new rows. Of two rows with one key, the earlier one has been deleted.
-    fn index(&mut self) {
-        let from = self.indexed.max(self.first);
-        let new = self.entries.range((from - self.first) as usize..);
-        for (number, entry) in (from..).zip(new) {
-            if let Some((oid, row)) = entry.row()
-                && let Some(table) = self.tables.get_mut(&oid)
-                && number >= table.described_at
-                && let Some(key) = table.key_of(row)
-            {
-                table.keys.insert(key, number);
+    /// Indexes more rows for the deferred Update, and applies it once all are indexed.
+    fn continue_update(&mut self) -> Result<Released, UpdateError> {
+        let mut ignored = IgnoredChanges::default();
+        if self.index_rows()?
+            && let Some(body) = self.transaction.deferred.take()
+            && let Ok(update) = Update::decode(&body)
+            && !self.apply(&update)?
+        {
+            ignored.updates = 1;
+        }
+        Ok(Released::Ignored(ignored))
+    }
+
+    /// Adds the keys of some of the new rows, and returns whether none is left.
+    fn index_rows(&mut self) -> Result<bool, SpillError> {
+        let rows = self.transaction.unindexed_rows;
+        self.transaction.keys.reserve(&mut self.queue, rows)?;
+        for _ in 0..ENTRIES_AT_ONCE {
+            if self.transaction.unindexed_rows == 0 {
+                break;
+            }
+            let entry = self.queue.entry(self.transaction.indexed)?;
+            self.transaction.indexed = entry.end();
+            if entry.kind == Kind::Row {
+                self.transaction.unindexed_rows -= 1;
+                let values = self.queue.values(&entry)?;
+                if let Some((oid, row)) = inserted_row(&values)
+                    && let Some(key) = self.identities.key_of(oid, row)
+                {
+                    self.give_key(oid, key, entry)?;
+                }
             }
         }
-        self.indexed = self.next_number();
-        self.has_keys = true;
+        let is_done = self.transaction.unindexed_rows == 0;
+        if is_done {
+            self.transaction.indexed = self.queue.buffer.len();
+        }
+        Ok(is_done)
+    }
+
+    /// Applies an Update to the waiting row that has its key, and returns whether there is one.
+    fn apply(&mut self, update: &Update<'_>) -> Result<bool, UpdateError> {
+        let oid = update.relation;
+        let key = self.identities.keys_of(update, self.row_bytes_max);
+        let key = key.map_err(|why| self.unmatched(oid, why))?;
+        let altered = self.transaction.altered.get(&oid);
+        let mut entry = match self.transaction.keys.get(&mut self.queue, key.old)? {
+            Holder::None => {
+                self.give_key_to_older_row(oid, key.new)?;
+                return Ok(false);
+            }
+            Holder::Ambiguous => return Err(self.unmatched(oid, Mismatch::EqualRows)),
+            Holder::Row(at) if altered.is_some_and(|altered| at < *altered) => {
+                return Err(self.unmatched(oid, Mismatch::Altered));
+            }
+            Holder::Row(at) => self.queue.entry(at)?,
+        };
+        let values = self.queue.values(&entry)?;
+        match inserted_row(&values) {
+            // The relay finds such a row unpublishable.
+            Some((_, row)) if row.bytes() > self.row_bytes_max => {}
+            Some((_, row)) if let Some(updated) = update.apply(row) => {
+                self.queue.set_values(&mut entry, &updated)?;
+            }
+            _ => return Err(self.unmatched(oid, Mismatch::Altered)),
+        }
+        if key.new != key.old {
+            let keys = &mut self.transaction.keys;
+            keys.replace(&mut self.queue, key.old, entry.shadowed.into())?;
+            self.give_key(oid, key.new, entry)?;
+        }
+        Ok(true)
+    }
+
+    /// Makes a waiting row the holder of a key. If keys are unique, the transaction has deleted any
+    /// previous holder. Otherwise that one gets the key back when this row changes.
+    fn give_key(&mut self, oid: u32, key: Key, mut row: Entry) -> Result<(), SpillError> {
+        let keys = &mut self.transaction.keys;
+        let previous = keys.replace(&mut self.queue, key, Holder::Row(row.at))?;
+        if self.identities.allows_equal_rows(oid) && previous != row.shadowed.into() {
+            row.shadowed = previous.into();
+            self.queue.store(&row)?;
+        }
+        Ok(())
+    }
+
+    /// Notes an older row's new key. That can be the key of a waiting row, because the stream need
+    /// not show that the transaction has deleted that row.
+    fn give_key_to_older_row(&mut self, oid: u32, key: Key) -> Result<(), SpillError> {
+        let keys = &mut self.transaction.keys;
+        if keys.get(&mut self.queue, key)? != Holder::None {
+            let holder = match self.identities.allows_equal_rows(oid) {
+                true => Holder::Ambiguous,
+                false => Holder::None,
+            };
+            keys.replace(&mut self.queue, key, holder)?;
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn unmatched(&self, oid: u32, why: Mismatch) -> UpdateError {
+        UpdateError::Unmatched(Box::new(self.identities.unmatched(oid, why)))
+    }
+}
+
+/// Returns the table's OID and the row of an Insert message. The relay reports a malformed one.
+pub(super) fn inserted_row(message: &[u8]) -> Option<(u32, Tuple<'_>)> {
+    match pgoutput::decode(message) {
+        Ok(Message::Insert { relation, new }) => Some((relation, new)),
+        _ => None,
     }
 }

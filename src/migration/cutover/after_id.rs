@@ -21,11 +21,13 @@ use crate::postgres::xid::full_xid;
 use crate::postgres::{CouldNot, Query};
 use crate::predecessor::PublishedTable;
 use crate::recovery::{PollerBacklog, start_after_poller};
+use crate::setup::updates;
 use crate::setup::{init, options::InitOptions};
 use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::Context;
 use crate::state::schema;
 use crate::state::slot::forks::CLOCK_SKEW;
+use crate::state::slot::updates::Intent;
 
 /// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
 /// events after them.
@@ -65,6 +67,7 @@ pub(super) async fn cutover(
             )));
         }
     }
+    updates::require(ctx, Intent::Recover).await?;
     // Unlike a column, such a member has no type that would reject an id of another kind.
     if let (None, Some(member)) = (id_column, table.member(&table.id))
         && member.kind != MemberType::Bigint

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Json;
 
 use crate::config::{Config, TableConfig};
+use crate::core::Diagnostic;
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, Result};
 use crate::postgres::Query;
@@ -50,10 +51,13 @@ pub struct Descriptor {
     /// Whether the server supports `FOR ALL TABLES EXCEPT` (PostgreSQL 19). It is not stored.
     #[serde(skip)]
     pub supports_except: bool,
-    /// Whether a table that is missing from the publication may join it only if that stops publishing
-    /// updates. It is not stored.
+    /// Why a table that is missing from the publication cannot join it while that includes updates.
+    /// It is not stored.
     #[serde(skip)]
-    pub must_end_updates: bool,
+    pub unsuitable: Option<Diagnostic>,
+    /// Whether the user has chosen to do without updates. It is not stored.
+    #[serde(skip)]
+    pub may_end_updates: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,6 +215,16 @@ impl Descriptor {
     pub fn covers(&self, table: &TableDefinition) -> bool {
         self.by_oid(table.oid)
             .is_some_and(|was| was.filter() == table.filter())
+    }
+
+    pub(crate) fn has_row_filter(&self) -> bool {
+        self.existing().any(|table| table.filter().is_some())
+    }
+
+    /// Returns whether the stream has updates that can be applied to its rows. With a row filter they
+    /// cannot, because the filter can turn an UPDATE into an INSERT.
+    pub(crate) fn has_updates(&self) -> bool {
+        self.publication.as_ref().is_some_and(|it| it.update) && !self.has_row_filter()
     }
 
     fn existing(&self) -> impl Iterator<Item = &TableDefinition> {
@@ -440,7 +454,8 @@ mod tests {
             filtered: false,
             quoted_names: [("public.o".into(), r#""public"."o""#.into())].into(),
             supports_except: false,
-            must_end_updates: false,
+            unsuitable: None,
+            may_end_updates: false,
         }
     }
 

@@ -4,38 +4,57 @@
 //! replica identity (`CheckCmdReplicaIdentity` in `execReplication.c`).
 
 use super::descriptor::{Descriptor, PublicationDefinition, publish_option, table_parameters};
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, Step};
-use crate::error::Result;
-use crate::postgres::Query;
+use crate::error::{Result, declare_final_inserts};
+use crate::postgres::{Query, apply, from_row};
 
-/// Returns the first obstacle, and its table if it has one. `$1` is the publication, and `$2` and
-/// `$3` name the outbox tables, which need not be in it yet.
+/// Returns the first table or partition whose Updates would fail, or would not identify their rows.
+/// `$1` and `$2` name the outbox tables, which need not be in the publication yet.
 ///
-/// The partitions have their table's primary key, but not its replica identity. A publication's
-/// other dependents than tables are schemas, whose future tables are unknown.
-const OBSTACLE: &str = "
-WITH outbox AS (
-  SELECT c.oid FROM unnest($2::text[], $3::text[]) AS w(schema, name) JOIN pg_namespace n ON n.nspname = w.schema,
-  LATERAL (SELECT c.oid FROM pg_class c WHERE c.relname = w.name AND c.relnamespace = n.oid LIMIT 1) c),
-p AS (SELECT oid, puballtables FROM pg_publication WHERE pubname = $1::text)
-SELECT kind, name FROM (
-  SELECT 1, 'others', '' FROM p
-  WHERE puballtables
-     OR EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid NOT IN (SELECT oid FROM outbox))
-     OR EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_publication'::regclass AND refobjid = p.oid
-                  AND classid <> 'pg_publication_rel'::regclass)
-  UNION ALL
-  SELECT 2, 'key', oid::regclass::text FROM outbox WHERE NOT EXISTS (
-    SELECT FROM pg_index i WHERE indrelid = outbox.oid AND indisprimary AND indimmediate AND indisvalid
-      AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = indrelid AND attgenerated <> ''
-                        AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1])))
-  UNION ALL
-  SELECT 3, 'identity', oid::regclass::text FROM pg_class WHERE relreplident <> 'd' AND oid IN (
-    WITH RECURSIVE tree AS (SELECT oid FROM outbox UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid)
-    SELECT oid FROM tree)) found (rank, kind, name)
-ORDER BY rank, name LIMIT 1";
+/// A partition does not inherit its table's replica identity. Its part of the table's primary key can
+/// be a mere unique constraint, beside another primary key or none. The last column is the identity
+/// that such a partition needs.
+const UNSUITABLE: &str = "
+WITH RECURSIVE tree AS (
+  SELECT c.oid AS root, c.oid FROM unnest($1::text[], $2::text[]) AS w(schema, name) JOIN pg_namespace n ON n.nspname = w.schema,
+  LATERAL (SELECT c.oid FROM pg_class c WHERE c.relname = w.name AND c.relnamespace = n.oid LIMIT 1) c
+  UNION
+  SELECT root, inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid),
+identity AS MATERIALIZED (
+  SELECT root, c.oid, c.relreplident AS kind, i.indexrelid, columns.names, columns.is_generated
+  FROM tree JOIN pg_class c ON c.oid = tree.oid AND (c.oid = root OR c.relkind = 'r' AND c.relispartition)
+  LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indimmediate AND i.indisvalid
+    AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END,
+  LATERAL (SELECT array_agg(attname ORDER BY attname) AS names, bool_or(attgenerated <> '') AS is_generated
+           FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+             AND (c.relreplident = 'f' OR attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))) columns)
+SELECT problem, it.oid::regclass::text,
+       CASE WHEN root.kind = 'f' THEN 'FULL' ELSE coalesce(
+         (SELECT 'USING INDEX ' || quote_ident(c.relname) FROM pg_partition_tree(root.indexrelid) part
+          JOIN pg_index i ON i.indexrelid = part.relid JOIN pg_class c ON c.oid = part.relid
+          WHERE i.indrelid = it.oid AND NOT i.indisprimary), 'DEFAULT') END
+FROM identity it JOIN identity root ON root.oid = it.root AND root.root = it.root,
+LATERAL (SELECT CASE
+  WHEN it.oid <> it.root AND ((it.kind = 'f') <> (root.kind = 'f') OR it.names IS DISTINCT FROM root.names) THEN 'partition'
+  WHEN it.names IS NOT NULL AND NOT it.is_generated THEN NULL
+  WHEN it.kind = 'f' THEN 'generated'
+  WHEN it.kind = 'd' THEN 'key'
+  ELSE 'identity' END AS problem) found
+WHERE problem IS NOT NULL ORDER BY it.oid <> it.root, 2 LIMIT 1";
+
+/// Reads the [`PublicationUse`] of publication `$1`. `$2` and `$3` name the outbox tables. A
+/// publication's other dependents than tables are schemas, whose future tables are unknown.
+const PUBLICATION_USE: &str = "
+SELECT pubname::text AS name, pubupdate AS has_updates, pubdelete AS has_deletes, pubtruncate AS has_truncates,
+       pg_has_role(pubowner, 'USAGE') AS is_owned,
+       puballtables
+       OR EXISTS (SELECT FROM pg_publication_rel JOIN pg_class c ON c.oid = prrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+                  WHERE prpubid = p.oid AND (nspname::text, relname::text) NOT IN (SELECT * FROM unnest($2::text[], $3::text[])))
+       OR EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_publication'::regclass AND refobjid = p.oid
+                    AND classid <> 'pg_publication_rel'::regclass) AS has_other_tables
+FROM pg_publication p WHERE pubname = $1::text";
 
 /// Lists the tables whose UPDATE fails, each with the publication at fault, whether that has only
 /// inserts and updates, and whether its row filter is the cause. It covers the tables of publication `$1`, and the outbox tables in any.
@@ -66,70 +85,103 @@ WHERE (published.pubname = $1 OR (published.schema, published.name) IN (SELECT *
       AND (leaf.relreplident = 'f' OR attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]))))
 ORDER BY 1 LIMIT 20";
 
-/// Says why the publication must not include updates, and how to change that.
-pub(crate) async fn obstacle(client: &impl Query, config: &Config) -> Result<Option<Diagnostic>> {
-    if config.postgres.row_filter {
-        let why = "the publication has a row filter, which can turn a later UPDATE into an INSERT";
-        return Ok(Some(Diagnostic::new(why)));
-    }
-    first_obstacle(client, config, &config.postgres.publication).await
+/// What a publication publishes, and whether the role may change that.
+#[apply(from_row)]
+pub(crate) struct PublicationUse {
+    pub name: String,
+    pub has_updates: bool,
+    pub has_deletes: bool,
+    pub has_truncates: bool,
+    pub is_owned: bool,
+    /// Whether it has tables that are no outbox, whose UPDATE statements could fail.
+    pub has_other_tables: bool,
 }
 
-/// Works like [`obstacle`], but considers only the tables themselves.
+impl PublicationUse {
+    pub(crate) async fn read(client: &impl Query, config: &Config) -> Result<Option<Self>> {
+        let (schemas, tables) = table_parameters(&config.tables);
+        let name = &config.postgres.publication;
+        (client.optional(
+            "read the publication",
+            PUBLICATION_USE,
+            &[name, &schemas, &tables],
+        ))
+        .await
+    }
+
+    /// Returns whether it has operations that the worker ignores, and so serves another consumer too.
+    pub(crate) fn has_other_operations(&self) -> bool {
+        self.has_deletes || self.has_truncates
+    }
+
+    /// Returns the statement that adds updates to its operations.
+    pub(crate) fn add_updates(&self) -> String {
+        format!(
+            "ALTER PUBLICATION {} SET (publish = 'insert, update{}{}');",
+            quote::quoted_identifier(&self.name),
+            if self.has_deletes { ", delete" } else { "" },
+            if self.has_truncates { ", truncate" } else { "" },
+        )
+    }
+}
+
+/// Says why a publication must not include the updates of these tables, and how to change that.
 pub(crate) async fn unsuitable_table(
     client: &impl Query,
-    config: &Config,
+    tables: &[TableConfig],
 ) -> Result<Option<Diagnostic>> {
-    first_obstacle(client, config, "").await
+    let (schemas, tables) = table_parameters(tables);
+    let what = "read the replica identities of the outbox tables";
+    let found: Option<(String, String, String)> =
+        (client.optional(what, UNSUITABLE, &[&schemas, &tables])).await?;
+    Ok(found.map(|(problem, table, needed)| {
+        let name = quote::text(&table);
+        let set = |identity: &str| {
+            let alter = format!("ALTER TABLE {table} REPLICA IDENTITY {identity};");
+            Step::with("unless another publication needs its present identity, run", Command::sql(&alter))
+        };
+        let add_key = Step::new("give it a primary key that is not deferrable and has no generated column");
+        let ensure_key = || add_key.clone().followed_by(", unless it has one");
+        let (why, steps) = match &*problem {
+            "key" => (
+                format!("table {name} has no primary key, or one that is deferrable or has a generated column"),
+                vec![add_key],
+            ),
+            "generated" => (
+                format!("table {name} has REPLICA IDENTITY FULL and a generated column, with which PostgreSQL 18 and later reject every UPDATE"),
+                vec![ensure_key(), set("DEFAULT")],
+            ),
+            "partition" => (
+                format!("partition {name} has another replica identity or primary key than its table"),
+                vec![set(&needed)],
+            ),
+            _ => (
+                format!("table {name} has no usable replica identity"),
+                vec![ensure_key(), set("DEFAULT")],
+            ),
+        };
+        Diagnostic::new(why).with_steps(steps)
+    }))
 }
 
-/// Sets [`Descriptor::must_end_updates`], so that the advice to add a table is safe to follow.
+/// Sets [`Descriptor::unsuitable`], so that the advice to add a table is safe to follow.
 pub(crate) async fn examine_missing_tables(
     client: &impl Query,
     config: &Config,
     mut now: Descriptor,
 ) -> Result<Descriptor> {
-    let is_ours = |it: &PublicationDefinition| it.update && !it.delete && !it.all_tables;
-    if now.publication.as_ref().is_some_and(is_ours)
-        && now.tables.values().flatten().any(|it| it.member.is_none())
-    {
-        now.must_end_updates = unsuitable_table(client, config).await?.is_some();
+    now.may_end_updates = config.postgres.updates == Some(false);
+    let lists_updates = |it: &PublicationDefinition| it.update && !it.all_tables;
+    let is_missing = |table: &&TableConfig| {
+        (now.table(&table.name())).is_some_and(|found| found.member.is_none())
+    };
+    if now.publication.as_ref().is_some_and(lists_updates) {
+        let missing = Vec::from_iter(config.tables.iter().filter(is_missing).cloned());
+        if !missing.is_empty() {
+            now.unsuitable = unsuitable_table(client, &missing).await?;
+        }
     }
     Ok(now)
-}
-
-async fn first_obstacle(
-    client: &impl Query,
-    config: &Config,
-    publication: &str,
-) -> Result<Option<Diagnostic>> {
-    let (schemas, tables) = table_parameters(&config.tables);
-    let what = "read the primary keys of the outbox tables";
-    let found: Option<(String, String)> = client
-        .optional(what, OBSTACLE, &[&publication, &schemas, &tables])
-        .await?;
-    Ok(found.map(|(kind, table)| {
-        let name = quote::text(&table);
-        let (why, fix) = match &*kind {
-            "key" => (
-                format!("table {name} has no primary key, or one that is deferrable or has a generated column"),
-                Step::new("give it a primary key without those"),
-            ),
-            "identity" => (
-                format!("table {name} does not have the default replica identity"),
-                Step::with(
-                    "unless another publication needs that identity, run",
-                    Command::sql(&format!("ALTER TABLE {table} REPLICA IDENTITY DEFAULT;")),
-                ),
-            ),
-            _ => (
-                format!("publication {publication} is not limited to the outbox tables"),
-                Step::new("give the worker a publication that lists only those"),
-            ),
-        };
-        let then = Step::with("then run", Command::tailer("init"));
-        Diagnostic::new(why).with_steps([fix, then])
-    }))
 }
 
 /// Describes the first tables on which a publication makes the application's UPDATE fail.
@@ -168,24 +220,28 @@ pub(crate) async fn failing_tables(
             quote::quoted_identifier(own),
             publish_option(false)
         );
-        let turn_off = (has_only_updates && publication == *own).then(|| {
-            [
-                Step::with(
-                    "or, to publish rows as they were inserted, run",
-                    Command::tailer("init"),
-                ),
+        let turn_off = match config.postgres.updates {
+            _ if !has_only_updates || publication != *own => vec![],
+            Some(false) => vec![
+                Step::with("or run", Command::tailer("init")),
                 Step::with(
                     "if that does not turn updates off, run",
                     Command::sql(&alter),
                 ),
-            ]
-        });
+            ],
+            _ => vec![
+                Step::with("or, to end that at once, run", Command::sql(&alter)).followed_by(
+                    "; the worker will then halt until you correct the table and recover",
+                ),
+                declare_final_inserts("restart the worker after that statement"),
+            ],
+        };
         let (table, publication) = (quote::text(&table), quote::text(&publication));
         Diagnostic::new(format!(
             "the application's {statements} statements fail on table {table}: {cause}, and publication {publication} publishes {changes}"
         ))
         .with_step(Step::new(fix))
-        .with_steps(turn_off.into_iter().flatten())
+        .with_steps(turn_off)
     };
     Ok(found.into_iter().map(describe).collect())
 }

@@ -6,10 +6,10 @@
 
 use bytes::{Buf as _, BytesMut};
 
+use crate::core::updates::UNCUT_VALUE_BYTES;
+
 /// The headers of CopyData and XLogData.
 const HEADER_BYTES: usize = 30;
-/// A value keeps at least this much, so that an id or key after the large value stays whole.
-const VALUE_BYTES_MIN: usize = 4096;
 
 /// The progress through the message at the start of a buffer.
 pub(super) struct Trimmer {
@@ -105,7 +105,7 @@ impl Trimmer {
                 if whole > available {
                     return Some((4 + available, NextPart::Column(left)));
                 }
-                let kept = whole.min(self.budget.max(VALUE_BYTES_MIN));
+                let kept = whole.min(self.budget.max(UNCUT_VALUE_BYTES));
                 *length = (kept as u32).to_be_bytes();
                 self.budget = self.budget.saturating_sub(kept);
                 self.excess = whole - kept;

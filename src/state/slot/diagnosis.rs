@@ -8,7 +8,9 @@ use crate::core::Diagnostic;
 use crate::core::Step;
 use crate::core::quote::{self, Command};
 use crate::core::start_check::{Server, Slot, StartError, held_by_previous_connection};
-use crate::error::{Error, ErrorKind, Refusal, with_refreshed_copy_hint, with_wrong_server_hint};
+use crate::error::{
+    Error, ErrorKind, Refusal, updates_missing, with_refreshed_copy_hint, with_wrong_server_hint,
+};
 use crate::kafka::admin::topics::{ClusterMetadata, check_cluster, fewer_partitions};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::state::{schema, tables};
@@ -49,6 +51,8 @@ pub(crate) enum StartProblem {
     /// for rows that were excluded in between.
     PublicationAltered(Box<Diagnostic>),
     PublicationChanged(Box<Diagnostic>),
+    /// The publication has lost its updates, at least for a time, and the user has not chosen that.
+    UpdatesLost(String),
     /// The brokers belong to another cluster than the recorded one.
     OtherCluster(Box<Diagnostic>),
     FewerPartitions(Box<Diagnostic>),
@@ -222,6 +226,13 @@ impl StartProblem {
                 (
                     PUBLICATION,
                     needs_recover(Refusal::Publication, what.with_detail(detail)),
+                )
+            }
+            Self::UpdatesLost(what) => {
+                let detail = "rows would be published without the updates of their transactions";
+                (
+                    PUBLICATION,
+                    updates_missing(Diagnostic::new(what).with_detail(detail)),
                 )
             }
             Self::OtherCluster(what) => (
@@ -500,12 +511,31 @@ pub(crate) fn publication(
         problems.push(
             if *row_filter || matches!(essential, DescriptorDiff::Changed(_)) {
                 StartProblem::PublicationChanged(what.into())
+            } else if has_lost_updates(config, accepted, now) {
+                StartProblem::UpdatesLost(format!(
+                    "publication {publication} no longer includes updates"
+                ))
             } else {
                 StartProblem::PublicationAltered(what.into())
             },
         );
     }
     problems
+}
+
+fn has_lost_updates(config: &Config, accepted: &Descriptor, now: &Descriptor) -> bool {
+    config.postgres.updates != Some(false)
+        && !now.tables.is_empty()
+        && accepted.has_updates()
+        && now.publication.as_ref().is_some_and(|it| !it.update)
+}
+
+/// Returns whether the slot can have rows whose values are not the committed ones, so that only a
+/// recovery may publish them.
+pub(crate) fn slot_lacks_updates(config: &Config, row: &PositionRow, now: &Descriptor) -> bool {
+    let has_halted = row.refusal.as_ref().is_some_and(LastRefusal::lacks_updates);
+    has_lost_updates(config, &row.descriptor, now)
+        || has_halted && config.postgres.updates != Some(false)
 }
 
 /// Returns the definition without prefixes, catalog row versions and operations other than INSERT.

@@ -41,6 +41,16 @@ pub(crate) async fn describe(client: &impl Query, config: &Config) -> Result<Des
     examine_missing_tables(client, config, descriptor::describe(client, config).await?).await
 }
 
+/// Returns whether the recorded publication includes updates, and has been altered or dropped since.
+pub(crate) async fn may_lack_updates(client: &impl Query, slot: &str) -> Result<bool> {
+    let sql = "SELECT EXISTS (
+                 SELECT FROM outbox_tailer.position r
+                 WHERE r.slot = $1 AND r.descriptor #>> '{publication,update}' = 'true' AND NOT EXISTS (
+                   SELECT FROM pg_publication p
+                   WHERE p.pubname = r.publication::name AND p.xmin::text = r.descriptor #>> '{publication,xmin}'))";
+    client.one(READ, sql, &[&slot]).await
+}
+
 /// Inserts the position row of a slot. Fails if one exists.
 ///
 /// `epoch` must be greater than any in the witness record. Every stored outbox row must already be

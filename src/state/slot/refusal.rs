@@ -10,7 +10,7 @@ use crate::core::recovery::Decline;
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
 use crate::error::{
     DECLINE_REASON, DECLINED, Error, LAST_EVENT_NOT_REPLAYED, RENAMED_AT, Refusal, Result,
-    UNMARKED, halted_at,
+    UNMARKED, UPDATES_MISSING, halted_at,
 };
 use crate::state::audit::{self, AuditDetail, SkipDetail};
 
@@ -140,6 +140,11 @@ impl LastRefusal {
     /// Returns whether the worker has halted at a row that the cutover trigger has not marked.
     pub(crate) fn is_unmarked_row(&self) -> bool {
         self.is(Refusal::Fence) || self.detail[UNMARKED] == true
+    }
+
+    /// Returns whether the slot has rows whose values are not the committed ones.
+    pub(crate) fn lacks_updates(&self) -> bool {
+        self.detail[UPDATES_MISSING] == true
     }
 
     /// Returns whether the stream lacked the last published event. Checking the slot and the

@@ -180,6 +180,11 @@ impl<'a> StateSnapshot<'a> {
         if let Some((config, now)) = &self.catalog {
             for problem in diagnosis::publication(config, row, now) {
                 problems.push(match problem {
+                    StartProblem::PublicationAltered(what)
+                        if record.iter().any(|it| it.lacks_updates()) =>
+                    {
+                        StartProblem::UpdatesLost(what.cause())
+                    }
                     StartProblem::PublicationAltered(what) if has_checked_wal => {
                         StartProblem::PublicationChanged(what)
                     }

@@ -1,74 +1,129 @@
-//! Decides whether the readers of a slot apply [updates](crate::core::updates) to its rows.
+//! Decides whether a slot's stream has [updates](crate::core::updates), and what a command does if it
+//! cannot have them. Every command, `check` and `status` take their answer from [`UpdateFacts::decide`].
+
+mod decision;
+mod file;
+
+pub(crate) use decision::{Decision, UpdateFacts};
+use decision::{Stream, Wish};
+use file::TemporaryFile;
 
 use crate::config::Config;
-use crate::core::updates::HeldRows;
-use crate::core::{Diagnostic, Step, quote::Command};
+use crate::core::updates::{WaitingOptions, WaitingRows};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::updates::{obstacle, unsuitable_table};
+use crate::postgres::catalog::slot::read_slot;
+use crate::postgres::catalog::updates::{PublicationUse, unsuitable_table};
 use crate::state::audit::SlotOrigin;
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema;
+use crate::state::slot::position;
 
-/// Returns whether the user wants them. A Debezium connector's consumers are used to the inserted
-/// values, so its slot keeps those by default.
+/// What a command is about to do with the slot.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Intent {
+    /// It streams from the slot if that exists, and otherwise creates it.
+    Continue,
+    /// It replaces the slot, after publishing the slot's events from the tables.
+    Recover,
+    /// It creates a slot, whatever has existed before.
+    StartAnew,
+    /// It takes a Debezium connector's slot over, at a position after the publication was created.
+    AdoptConnector,
+}
+
+/// Returns whether the user wants updates.
 pub(crate) async fn are_wanted(client: &impl Query, config: &Config) -> Result<bool> {
-    if let Some(are_wanted) = config.postgres.updates {
-        return Ok(are_wanted);
-    }
-    if !schema::exists(client).await? {
-        return Ok(true);
-    }
-    let origin = SlotOrigin::of(client, &config.postgres.slot).await?;
-    Ok(!matches!(origin, SlotOrigin::Debezium(_)))
+    Ok(wish(client, config).await? == Wish::Updates)
 }
 
-/// Returns the holder of the rows of these tables, or `None` if updates are not applied.
-///
-/// That does not depend on today's publication, because the WAL is decoded with that of its time.
-pub(crate) async fn held_rows(
-    client: &impl Query,
-    config: &Config,
-    tables: impl IntoIterator<Item = u32>,
-) -> Result<Option<HeldRows>> {
-    let (limit, row_bytes_max) = (
-        config.worker.update_buffer_bytes,
-        config.worker.row_bytes_max,
-    );
-    let applies = !config.postgres.row_filter && are_wanted(client, config).await?;
-    Ok(applies.then(|| HeldRows::new(tables, limit, row_bytes_max.unwrap_or(usize::MAX))))
+async fn wish(client: &impl Query, config: &Config) -> Result<Wish> {
+    let is_adopted = config.postgres.updates.is_none()
+        && schema::exists(client).await?
+        && matches!(
+            SlotOrigin::of(client, &config.postgres.slot).await?,
+            SlotOrigin::Debezium(_)
+        );
+    Ok(Wish::of(config, is_adopted))
 }
 
-/// Says why a row can be published without its transaction's updates, and how to change that.
-/// Returns `None` if it cannot, or if `init` has yet to create a publication with updates.
-pub(crate) async fn why_off(
-    client: &impl Query,
-    config: &Config,
-    now: &Descriptor,
-) -> Result<Option<Diagnostic>> {
-    let init = |lead| Step::with(lead, Command::tailer("init"));
-    if !are_wanted(client, config).await? {
-        let why = match config.postgres.updates {
-            Some(_) => "postgres.updates is false",
-            None => "the replication slot was adopted from Debezium, which ignores updates too",
-        };
-        let fix = init("set postgres.updates = true, restart the workers, and run");
-        return Ok(Some(Diagnostic::new(why).with_step(fix)));
+impl UpdateFacts {
+    /// Reads the facts for a first setup by the publication's owner. Any role can read those.
+    pub(crate) async fn before_setup(client: &impl Query, config: &Config) -> Result<Self> {
+        let mut facts = Self::of_catalogs(client, config).await?;
+        if let Some(publication) = &mut facts.publication {
+            publication.is_owned = true;
+        }
+        Ok(facts)
     }
-    let has_updates = now.publication.as_ref().map(|it| it.update);
-    // Other tables keep `init` from turning updates on, but not the worker from applying them.
-    let obstacle = match has_updates == Some(true) && !config.postgres.row_filter {
-        true => unsuitable_table(client, config).await?,
-        false => obstacle(client, config).await?,
+
+    pub(crate) async fn read(client: &impl Query, config: &Config, intent: Intent) -> Result<Self> {
+        let (slot, name) = (&config.postgres.slot, &config.postgres.publication);
+        let mut facts = Self::of_catalogs(client, config).await?;
+        facts.is_shared =
+            schema::exists(client).await? && position::is_shared(client, slot, name).await?;
+        match intent {
+            Intent::StartAnew => {}
+            Intent::AdoptConnector => facts.wish = Wish::of(config, true),
+            Intent::Continue | Intent::Recover => {
+                facts.wish = wish(client, config).await?;
+                facts.stream = match stream(client, slot, facts.has_updates()).await? {
+                    Stream::BacklogWithoutUpdates if intent == Intent::Recover => Stream::New,
+                    stream => stream,
+                };
+            }
+        }
+        Ok(facts)
+    }
+
+    async fn of_catalogs(client: &impl Query, config: &Config) -> Result<Self> {
+        Ok(UpdateFacts {
+            wish: Wish::of(config, false),
+            stream: Stream::New,
+            has_tables: !(config.tables.is_empty() && config.patterns.is_empty()),
+            has_row_filter: config.postgres.row_filter,
+            unsuitable: unsuitable_table(client, &config.tables).await?,
+            publication: PublicationUse::read(client, config).await?,
+            is_shared: false,
+        })
+    }
+}
+
+async fn stream(client: &impl Query, slot: &str, has_updates: bool) -> Result<Stream> {
+    let Some(row) = position::read(client, slot).await? else {
+        let has_backlog = !has_updates && read_slot(client, slot).await?.is_some();
+        return Ok(Stream::new(has_backlog));
     };
-    if obstacle.is_some() {
-        return Ok(obstacle);
+    let had_updates = row.descriptor.has_updates();
+    Ok(match Ownership::read(client, slot).await? {
+        // No worker has streamed yet. The slot has events from the cutover LSN on.
+        Some(cutover) if cutover.phase == OwnershipPhase::Draining && row.instance.is_none() => {
+            Stream::new(!had_updates && cutover.cutover_lsn.is_some())
+        }
+        _ if had_updates => Stream::WithUpdates,
+        _ => Stream::WithoutUpdates,
+    })
+}
+
+/// Returns the holder of the rows of these tables, which holds nothing if updates are not applied.
+///
+/// That does not depend on the operations in `descriptor`, because the WAL is decoded with the
+/// publication of its time.
+pub(crate) async fn waiting_rows(
+    client: &impl Query,
+    config: &Config,
+    descriptor: &Descriptor,
+    tables: impl IntoIterator<Item = u32>,
+) -> Result<WaitingRows> {
+    if descriptor.has_row_filter() || !are_wanted(client, config).await? {
+        return Ok(WaitingRows::default());
     }
-    let lacks_updates = has_updates == Some(false);
-    Ok(lacks_updates.then(|| {
-        let name = &config.postgres.publication;
-        Diagnostic::new(format!("publication {name} does not include updates")).with_step(init(
-            "if it publishes only inserts, and no other slot uses it, connect as its owner and run",
-        ))
-    }))
+    let options = WaitingOptions {
+        buffer_bytes: config.worker.update_buffer_bytes,
+        file: Box::new(TemporaryFile::default()),
+        row_bytes_max: config.worker.row_bytes_max.unwrap_or(usize::MAX),
+        secret: fastrand::u128(..),
+    };
+    Ok(WaitingRows::new(tables, options))
 }

@@ -33,6 +33,8 @@ pub(crate) struct PostgresStatus {
     pub not_streamed: Option<Diagnostic>,
     /// The tables on which a publication makes the application's UPDATE fail.
     pub failing_tables: Vec<Diagnostic>,
+    /// Why the stream can lack a row's updates, although the user has not chosen that.
+    pub missing_updates: Option<Diagnostic>,
     /// The tables that match a pattern and that `init` has not added.
     pub unstreamed_tables: Vec<String>,
     /// The dropped tables that the worker has not forgotten yet.
@@ -194,6 +196,7 @@ pub(crate) mod tests {
             dead_letters: None,
             not_streamed: None,
             failing_tables: Vec::new(),
+            missing_updates: None,
             unstreamed_tables: Vec::new(),
             topic_change: None,
             dropped_tables: Vec::new(),

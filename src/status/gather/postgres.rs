@@ -19,6 +19,7 @@ use crate::state::slot::diagnosis::StartProblem;
 use crate::state::slot::position::destinations::unrecorded_change;
 use crate::state::slot::recovery;
 use crate::state::slot::snapshot::StateSnapshot;
+use crate::state::slot::updates::{Intent, UpdateFacts};
 use crate::state::tables::{self, Scope};
 use crate::state::takeover::Unfinished;
 use crate::state::undelivered::lost_topics::TopicNotes;
@@ -137,6 +138,10 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
         dead_letters: dead_letters::count(client, name).await.ok(),
         not_streamed: not_streamed::describe(client, &config.postgres, left_out).await,
         failing_tables: failing_tables(client, config).await.unwrap_or_default(),
+        missing_updates: (UpdateFacts::read(client, config, Intent::Continue)
+            .await
+            .ok())
+        .and_then(|facts| facts.warning()),
         unstreamed_tables: config.matches.unstreamed_names(),
         dropped_tables: config.matches.dropped_names(),
         verification: verification::read(client, name)

@@ -5,7 +5,7 @@ use crate::core::{Step, quote::Command, step::Role};
 use crate::setup::open_transactions::OpenTransaction;
 
 pub(super) const UPDATES_FAIL: &str = "docs/operations.md#outboxtailerupdatesfail";
-pub(super) const CHANGED_BEFORE_COMMIT: &str = "docs/operations.md#outboxtailerchangedbeforecommit";
+pub(super) const UPDATES_MISSING: &str = "docs/committed-rows.md#a-stream-without-updates";
 pub(super) const CONFIGURATION: &str = "docs/configuration.md";
 pub(super) const FAULTS: &str = "docs/reference.md#faults";
 pub(super) const HANDBACK: &str = "docs/commands.md#handback";

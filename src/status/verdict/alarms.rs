@@ -2,7 +2,6 @@
 
 use super::advice;
 use super::headline::StatusLevel::{self, Fine, Incomplete, Waiting};
-use crate::core::hazards::Hazard;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Destructive;
@@ -62,30 +61,6 @@ pub(super) fn find(facts: &Facts<'_>) -> Vec<Alarm> {
             Some(advice::UNSTREAMED_TABLES),
         );
     }
-    if let Some(found) = facts
-        .worker()
-        .and_then(|it| it.changed_before_commit.as_ref())
-    {
-        add(
-            "changed_before_commit",
-            Incomplete,
-            Some(found.message().to_owned()),
-            found.clone(),
-            Some(advice::CHANGED_BEFORE_COMMIT),
-        );
-    }
-    let late = Hazard::LateUpdate;
-    if let Some(found) = facts.worker().and_then(|it| it.hazards.get(late.name())) {
-        let remark = Some("an update came too late for its row".to_owned());
-        let found = Diagnostic::new(found.as_str()).with_hint(late.fix());
-        add(
-            late.name(),
-            Incomplete,
-            remark,
-            found,
-            Some(advice::CHANGED_BEFORE_COMMIT),
-        );
-    }
     if let count @ 1.. = server.parked_events() {
         let parked = parked(count);
         let remark = format!(
@@ -117,6 +92,16 @@ pub(super) fn find(facts: &Facts<'_>) -> Vec<Alarm> {
             Some(problem.message().to_owned()),
             problem.clone(),
             Some(advice::UNVERIFIED),
+        );
+    }
+    if let Some(warning) = &server.missing_updates {
+        let remark = Some(warning.message().to_owned());
+        add(
+            "updates_missing",
+            Fine,
+            remark,
+            warning.clone(),
+            Some(advice::UPDATES_MISSING),
         );
     }
     let faults = facts.worker().map(|it| it.faults()).unwrap_or_default();

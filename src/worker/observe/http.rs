@@ -263,7 +263,6 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         non_transactional_messages: counts.non_transactional,
         hazards: Hazard::ALL.into_iter().filter_map(hazard).collect(),
         lost_commits: status.lost_commits.describe(Instant::now()),
-        changed_before_commit: status.changed_columns.describe(),
         pool_failure: status.pool_failure.clone(),
         trace_failure: status.spans.lock().problem(),
         verification: sampled.verification.clone(),

@@ -135,8 +135,6 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Payloads that could not be expanded and were published as a string."),
         ("hazards", counters("kind", Hazard::ALL.map(|kind| (kind.name(), status.hazards.count(kind)))),
             "Events that a likely configuration error can keep from the consumers."),
-        ("columns_changed_before_commit", Gauge(status.changed_columns.count() as f64),
-            "Columns of the records that the application was found to update between an INSERT and its commit."),
         ("tables_without_replica_identity", known(sampled.failing_tables),
             "Published tables on which the application's UPDATE statements fail, up to 20."),
         ("commit_to_acknowledgement_seconds", Value::Histogram(Box::new(counts.latency)),

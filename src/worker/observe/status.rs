@@ -21,7 +21,6 @@ use crate::core::schemas::SchemaName;
 use crate::core::{Diagnostic, Ignored, quarantine};
 use crate::error::{Error, ErrorKind, Refusal};
 use crate::kafka::producer::statistics::ProducerStatistics;
-use crate::outbox::read_back::ChangedColumns;
 use crate::postgres::time::system_time;
 use crate::traces::stats::SharedSpanStats;
 use crate::worker::task::Stopwatch;
@@ -63,8 +62,6 @@ pub(crate) struct Status {
     pub recovers_automatically: bool,
     pub recoveries: RecoveryCounts,
     pub lost_commits: LostCommits,
-    /// The columns that the application was found to update between an INSERT and its commit.
-    pub changed_columns: ChangedColumns,
     pub fallbacks: BTreeMap<FallbackReason, u64>,
     pub topics: BTreeMap<String, PartitionCounts>,
     /// The topics that have lost acknowledged events.

@@ -14,12 +14,12 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::session_state::Advance;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::catalog::descriptor::ddl_in_progress_sql;
 use crate::postgres::catalog::synchronous_standby::{reject_match, require_no_match};
 use crate::postgres::time::system_time;
 use crate::postgres::{CouldNot, Query};
-use crate::state::slot::position::MOVE_SQL;
+use crate::state::slot::position::{self, MOVE_SQL};
 use crate::state::undelivered::quarantine::{self, ADOPT_SQL};
 
 pub(super) struct PositionStore {
@@ -176,6 +176,24 @@ impl PositionStore {
             Err(e) if is_busy(&e) => Ok(()), // the next periodic check tries again
             result => result,
         }
+    }
+
+    /// Fails if the publication might have lost its updates. Returns an LSN up to which it has not.
+    ///
+    /// Events wait for this, so it reads only the publication's own catalog row unless that has changed.
+    pub(super) async fn check_updates(&mut self, connection: &Connection) -> Result<Lsn> {
+        let db = connection.to("check the publication for changes");
+        if !db
+            .run(position::may_lack_updates(db.client, db.slot))
+            .await?
+        {
+            return Ok(self.wal_end);
+        }
+        self.check(connection).await?;
+        Err(Error::transient(format!(
+            "publication {} is being changed",
+            self.tables.publication
+        )))
     }
 
     /// Returns whether a publication change is written but not visible yet. The position must not

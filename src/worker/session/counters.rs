@@ -222,11 +222,7 @@ impl Counters {
 
     /// Counts the hazards since the previous call, and logs each that is new in this process.
     pub(super) fn take_hazards(&self, state: &mut SessionState) {
-        for hazards in [
-            &mut state.relay.driver.hazards,
-            &mut state.streams.hazards,
-            &mut state.rows.hazards,
-        ] {
+        for hazards in [&mut state.relay.driver.hazards, &mut state.streams.hazards] {
             if !hazards.is_empty() {
                 self.notes.lock().expired += hazards.count(Hazard::ExpiredTimestamp);
                 let warnings = self.status.lock().hazards.add(std::mem::take(hazards));

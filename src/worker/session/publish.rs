@@ -12,13 +12,12 @@ use crate::config::{TableConfig, stream_error};
 use crate::core::Lsn;
 use crate::core::driver::{Outcome, Report};
 use crate::core::session_state::SessionState;
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 use crate::kafka::{KafkaHealth, Producer};
 use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::time::now_ms;
 use crate::worker::new_topic::{TopicResolution, TopicResolver};
 use crate::worker::position_writer::PositionWriter;
-use crate::worker::read_back::ReadBack;
 use crate::worker::schemas::SchemaResolver;
 
 /// The number of messages decoded before other work gets a turn. The server ends the connection if
@@ -38,7 +37,6 @@ pub(crate) struct Pipeline {
     pub topics: TopicResolver,
     pub schemas: SchemaResolver,
     pub counters: Counters,
-    pub read_back: ReadBack,
     pub outcome: SessionOutcome,
     /// The configured outbox tables, for the hints in errors about their columns.
     pub tables: Vec<TableConfig>,
@@ -95,6 +93,11 @@ impl Pipeline {
             }
             // The events in flight can still be acknowledged, and the position can advance.
             Err(_) if state.is_ending() => state.end(now, true),
+            // The next session begins with this transaction, so it repeats no event.
+            Err(error) if error.typed_cause() == Some(&Cause::TransactionPostponed) => {
+                state.end(now, true);
+                self.outcome.fail(error);
+            }
             Err(error) => return Err(error),
         }
         Ok(more)
@@ -116,10 +119,10 @@ impl Pipeline {
             let outcome = if state.relay.waiting_for().is_some() {
                 state.relay.resume(now)
             } else {
-                let (lsn, data) = match self.source.take(state, writer)? {
+                let (lsn, data, mut inserted) = match self.source.take(state, writer)? {
                     Input::Empty => return Ok(false),
                     Input::Handled => continue,
-                    Input::Message(lsn, data) => (lsn, data),
+                    Input::Message(lsn, data, inserted) => (lsn, data, inserted),
                 };
                 // A conversion could make a shortened row seem to be within the limit.
                 let limit = state.relay.driver.router.row_bytes_max;
@@ -128,17 +131,12 @@ impl Pipeline {
                     _ => data,
                 };
                 if let Some(encoding) = &self.source.encoding
-                    && let Some(inserted) = state.relay.inserted.take()
+                    && let Some(original) = inserted.take()
                 {
-                    state.relay.inserted = Some(encoding.utf8(inserted.into()).await?.into());
+                    inserted = Some(encoding.utf8(original).await?);
                 }
-                self.read_back.is_needed |= state.rows.lacks_key();
-                let read = state.read(lsn, &message, now);
-                let read = read.map_err(|e| stream_error(&self.tables, e))?;
-                if !matches!(read, Some(Outcome::Ignored(_))) {
-                    self.read_back.observe(&message);
-                }
-                let Some(outcome) = read else {
+                let read = state.read(lsn, &message, inserted.as_deref(), now);
+                let Some(outcome) = read.map_err(|e| stream_error(&self.tables, e))? else {
                     continue;
                 };
                 outcome

@@ -7,8 +7,8 @@ use tokio_postgres::error::SqlState;
 use crate::core::Step;
 use crate::core::fallback::FallbackReason;
 use crate::core::quote::Command;
-use crate::core::session_state::{SessionState, StatusUpdate};
-use crate::core::streaming::Replay;
+use crate::core::session_state::{Due, SessionState, StatusUpdate};
+use crate::core::updates::Released;
 use crate::core::{Lsn, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result, from_relay_error};
 use crate::output::Throttle;
@@ -30,8 +30,8 @@ pub(crate) struct Source {
 }
 
 pub(super) enum Input {
-    /// A pgoutput message of a committed transaction.
-    Message(Lsn, Bytes),
+    /// A pgoutput message of a committed transaction, and the original Insert if it is an updated row.
+    Message(Lsn, Bytes, Option<Bytes>),
     /// Any other message, which needs nothing more.
     Handled,
     /// No complete message is buffered.
@@ -46,12 +46,17 @@ impl Source {
         state: &mut SessionState,
         writer: &PositionWriter,
     ) -> Result<Input> {
-        match state.replay() {
-            Some(Replay::Message(lsn, data)) => return Ok(Input::Message(lsn, data.into())),
-            Some(Replay::Verify(xids)) => writer.request(Request::Subtransactions(xids)),
-            Some(Replay::Ignored(changes)) => {
+        match state.replay().map_err(from_relay_error)? {
+            Some(Due::Released(Released::Message {
+                lsn,
+                bytes,
+                inserted,
+            })) => return Ok(Input::Message(lsn, bytes.into(), inserted.map(Bytes::from))),
+            Some(Due::Released(Released::Ignored(changes))) => {
                 state.relay.ignore(changes).map_err(from_relay_error)?
             }
+            Some(Due::Verify(xids)) => writer.request(Request::Subtransactions(xids)),
+            Some(Due::PublicationCheck) => writer.request(Request::CheckPublication),
             None => match self.stream.take()?.or_else(|| self.take_foreign(state)) {
                 None => {
                     let limit = state.relay.driver.router.row_bytes_max;
@@ -60,7 +65,7 @@ impl Source {
                 }
                 Some(StreamMessage::Wal { lsn, data }) => {
                     if !state.hold(lsn, &data).map_err(from_relay_error)? {
-                        return Ok(Input::Message(lsn, data));
+                        return Ok(Input::Message(lsn, data, None));
                     }
                 }
                 Some(StreamMessage::Keepalive {

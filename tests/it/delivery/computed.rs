@@ -286,7 +286,7 @@ fn a_row_filter_requires_each_column_of_the_key() {
         "CREATE TABLE events (id text, tenant int NOT NULL, account int, n int, payload text)",
     );
     configure(&mut env, "topic = 'TOPIC'\nkey = '{tenant}:{account}'");
-    env.configure(set().postgres("row_filter = true"));
+    env.configure(set().postgres("row_filter = true\nupdates = false"));
     env.sql(&format!(
         "CREATE PUBLICATION {} FOR TABLE events WHERE ((tenant + account) % 2 = 0)
            WITH (publish = 'insert', publish_via_partition_root = true)",

@@ -283,7 +283,7 @@ fn commands_say_what_they_cannot_do_for_a_prefix() {
 
     let second = ["--slot", "second_of_a_prefix", "init", "--from-now"];
     env.assert_usage_error(&second, &["is already published through replication slot"]);
-    env.configure(set().postgres("row_filter = true"));
+    env.configure(set().postgres("row_filter = true\nupdates = false"));
     env.assert_usage_error(&["init"], &["publications do not filter messages"]);
     env.settings.postgres.clear();
     for (section, says) in [

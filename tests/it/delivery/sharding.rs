@@ -28,7 +28,7 @@ impl Share {
         let text = text
             .replace(
                 &format!("slot = {:?}", env.slot),
-                &format!("slot = {name:?}\nrow_filter = true"),
+                &format!("slot = {name:?}\nrow_filter = true\nupdates = false"),
             )
             .replace(
                 &format!("publication = {:?}", env.publication),
@@ -303,7 +303,7 @@ fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
             "postgres.row_filter",
         ],
     );
-    env.configure(set().postgres("row_filter = true"));
+    env.configure(set().postgres("row_filter = true\nupdates = false"));
     env.sql(&format!("DROP PUBLICATION {publication}"));
     env.assert_usage_error(&["init"], &["does not exist", "create it yourself"]);
     env.sql(&make(""));

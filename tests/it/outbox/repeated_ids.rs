@@ -181,7 +181,7 @@ fn a_row_that_was_updated_into_the_row_filter_is_kept() {
     env.sql(&format!(
         "CREATE PUBLICATION {publication} FOR TABLE outbox_event WHERE (event_type = 'E') WITH (publish = 'insert')"
     ));
-    env.settings.postgres = "row_filter = true".to_owned();
+    env.settings.postgres = "row_filter = true\nupdates = false".to_owned();
     env.settings.outbox += "other_rows = true\n";
     env.write_config();
     env.run_ok(&["init", "--wait", "100"]);

@@ -18,10 +18,14 @@ fn environment(filter: &str) -> TestEnv {
         "CREATE PUBLICATION {} FOR TABLE outbox_event WHERE ({filter}) WITH (publish = 'insert')",
         env.publication
     ));
-    env.configure(set().postgres("row_filter = true").outbox(format!(
-        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\nother_rows = true\n",
-        env.topic.name
-    )));
+    env.configure(
+        set()
+            .postgres("row_filter = true\nupdates = false")
+            .outbox(format!(
+                "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\nother_rows = true\n",
+                env.topic.name
+            )),
+    );
     env.run_ok(&["init", "--wait", "100"]);
     env
 }

@@ -407,7 +407,7 @@ fn a_slot_with_a_row_filter_publishes_only_its_own_rows() {
         "CREATE PUBLICATION {} FOR TABLE outbox_event WHERE (order_id < 3) WITH (publish = 'insert')",
         env.publication
     ));
-    env.configure(set().postgres("row_filter = true"));
+    env.configure(set().postgres("row_filter = true\nupdates = false"));
     assert_eq!(json(&env, INIT)["existing_rows"]["published"], 30);
     assert_topic_has(&mut env, "outbox_event WHERE order_id < 3");
 }

@@ -530,9 +530,13 @@ fn with_a_row_filter_only_updated_rows_that_have_a_record_are_pruned() {
         "ALTER TABLE outbox_event ADD is_ready boolean NOT NULL DEFAULT true, ADD completed_at timestamptz;
          CREATE PUBLICATION {publication} FOR TABLE outbox_event WHERE (is_ready) WITH (publish = 'insert')"
     ));
-    env.configure(set().postgres("row_filter = true").outbox(format!(
-        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nother_rows = true\n"
-    )));
+    env.configure(
+        set()
+            .postgres("row_filter = true\nupdates = false")
+            .outbox(format!(
+                "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nother_rows = true\n"
+            )),
+    );
     prune_in_worker(&mut env);
     env.init();
     env.insert(1, 5);

@@ -6,6 +6,7 @@ use crate::core::mapping::routing::UnpublishableEvent;
 use crate::core::text::quote;
 use crate::core::wal::event_position::Lsn;
 use crate::core::wal::pgoutput::DecodeError;
+use crate::core::wal::updates::UpdateError;
 
 /// The reason why the replication stream cannot continue.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,4 +58,6 @@ pub enum RelayError {
         quote::value(&.0.event_id), .0.xid, .0.at.commit_lsn
     )]
     Unmet(Box<LastPublished>),
+    #[error(transparent)]
+    Update(#[from] UpdateError),
 }

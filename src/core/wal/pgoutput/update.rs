@@ -1,4 +1,4 @@
-//! Decodes an Update message's tuples and its table's key, so that it can be applied to a row.
+//! Decodes an Update message's tuples and its table's replica identity, so that it can be applied to a row.
 //!
 //! Source of the formats: PostgreSQL manual, "Logical Replication Message Formats".
 
@@ -31,6 +31,15 @@ impl<'a> Update<'a> {
         Ok(Update { relation, old, new })
     }
 
+    /// Returns the new values. One that is unchanged comes from `old`, if that has it.
+    pub(in crate::core) fn new_cells(&self) -> impl Iterator<Item = Cell<'a>> + use<'a> {
+        let mut old = self.old.into_iter().flat_map(|old| old.cells());
+        self.new.cells().map(move |new| match (new, old.next()) {
+            (Cell::Unchanged, Some(text @ Cell::Text(_))) => text,
+            _ => new,
+        })
+    }
+
     /// Returns an Insert message with the values that `row` has after this update, or `None` if
     /// their column counts differ.
     pub(in crate::core) fn apply(&self, row: Tuple<'_>) -> Option<Vec<u8>> {
@@ -48,7 +57,8 @@ impl<'a> Update<'a> {
 }
 
 /// A value in a tuple of an Update message.
-enum Cell<'a> {
+#[derive(Clone, Copy)]
+pub(in crate::core) enum Cell<'a> {
     Null,
     Text(&'a [u8]),
     /// A TOASTed value that the update has kept, and that the server does not send.
@@ -56,7 +66,7 @@ enum Cell<'a> {
 }
 
 impl<'a> Tuple<'a> {
-    fn cells(&self) -> impl Iterator<Item = Cell<'a>> + use<'a> {
+    pub(in crate::core) fn cells(&self) -> impl Iterator<Item = Cell<'a>> + use<'a> {
         let mut r = Cursor(self.bytes);
         (0..self.columns).map_while(move |_| match r.u8().ok()? {
             b'n' => Some(Cell::Null),
@@ -66,54 +76,49 @@ impl<'a> Tuple<'a> {
     }
 }
 
-/// The replica identity in a Relation message.
-pub(in crate::core) struct RowIdentity {
-    /// The qualified name, which might not be converted to UTF-8 yet.
+/// The columns and the replica identity in a Relation message. Its names might not be converted to
+/// UTF-8 yet.
+pub(in crate::core) struct Layout {
+    /// The qualified name.
     pub table: Vec<u8>,
-    /// Whether it has `REPLICA IDENTITY USING INDEX`.
-    pub uses_index: bool,
-    /// Whether each column is part of the key. It is empty if no key identifies a row, as with
-    /// `REPLICA IDENTITY FULL`, under which two rows can be equal.
-    is_key: Vec<bool>,
+    /// Whether the table has `REPLICA IDENTITY FULL`, under which two rows can have the same key.
+    pub is_full: bool,
+    pub columns: Vec<LayoutColumn>,
 }
 
-impl RowIdentity {
+#[derive(PartialEq)]
+pub(in crate::core) struct LayoutColumn {
+    pub name: Vec<u8>,
+    pub type_oid: u32,
+    /// Whether the column is part of the replica identity.
+    pub is_key: bool,
+}
+
+impl Layout {
     /// Decodes the body of a Relation message.
     pub(in crate::core) fn decode(body: &[u8]) -> Decoded<Self> {
         let mut r = Cursor(body);
         r.u32()?;
         let table = [r.terminated()?, r.terminated()?].join(&b'.');
-        let kind = r.u8()?;
-        let mut is_key = Vec::new();
+        let is_full = r.u8()? == b'f';
+        let mut columns = Vec::new();
         for _ in 0..r.u16()? {
-            is_key.push(r.u8()? & 1 != 0);
-            r.terminated()?;
-            r.take(8)?; // the type and its modifier
+            columns.push(LayoutColumn {
+                is_key: r.u8()? & 1 != 0 || is_full,
+                name: r.terminated()?.to_vec(),
+                type_oid: r.u32()?,
+            });
+            r.u32()?; // the type modifier
         }
-        if !matches!(kind, b'd' | b'i') || !is_key.contains(&true) {
-            is_key.clear();
-        }
-        Ok(RowIdentity {
+        Ok(Layout {
             table,
-            uses_index: kind == b'i',
-            is_key,
+            is_full,
+            columns,
         })
     }
 
-    pub(in crate::core) fn has_key(&self) -> bool {
-        !self.is_key.is_empty()
-    }
-
-    /// Returns the values of the key as one string, or `None` unless `row` has them all.
-    pub(in crate::core) fn key_of(&self, row: Tuple<'_>) -> Option<Vec<u8>> {
-        let mut key = Vec::new();
-        for (cell, _) in row.cells().zip(&self.is_key).filter(|(_, is_key)| **is_key) {
-            let Cell::Text(text) = cell else {
-                return None;
-            };
-            key.extend(encode::length(text));
-            key.extend_from_slice(text);
-        }
-        (self.has_key() && row.len() == self.is_key.len()).then_some(key)
+    /// Returns the columns of the replica identity, each with its place in a row.
+    pub(in crate::core) fn key_columns(&self) -> impl Iterator<Item = (usize, &LayoutColumn)> {
+        self.columns.iter().enumerate().filter(|(_, it)| it.is_key)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::keys::RowKeys;
 use crate::core::delivery::relay::IgnoredChanges;
 
 /// The memory that is charged for an entry besides its message: its place in a queue that may be
@@ -37,8 +38,8 @@ pub(super) struct HeldTransaction {
     pub entries: VecDeque<(u32, Entry)>,
     /// Whether each table that the server has described to this transaction is an outbox table.
     pub is_outbox: BTreeMap<u32, bool>,
-    /// Whether it has inserted an outbox row, which an update could change.
-    pub has_rows: bool,
+    pub keys: RowKeys,
+    /// The memory that the entries and the keys take.
     pub bytes: usize,
 }
 
@@ -53,7 +54,6 @@ impl HeldTransaction {
             return 0;
         }
         let bytes = entry.bytes();
-        self.has_rows |= matches!(entry, Entry::Change(_));
         self.entries.push_back((xid, entry));
         self.bytes += bytes;
         bytes

@@ -26,7 +26,7 @@ impl Descriptor {
             // The command that clears the refusal recreates a dropped publication. The operator
             // must undo any other change.
             let expected = Descriptor {
-                filtered: self.existing().any(|table| table.filter().is_some()),
+                filtered: self.has_row_filter(),
                 ..now.clone()
             };
             let fix = now

@@ -3,7 +3,7 @@
 use super::{Descriptor, TableDefinition, publish_option};
 use crate::core::quote::{Command, quoted_identifier};
 use crate::core::{Diagnostic, Step};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, declare_final_inserts};
 
 /// A defect of a publication or its tables, with the SQL statement that fixes it if there is one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,15 +94,22 @@ impl Descriptor {
                     );
                 }
                 None if !p.all_tables => {
-                    let add = match self.must_end_updates {
-                        true => format!("SET ({}); {alter} {add}", publish_option(false)),
-                        false => add,
+                    let missing = format!("table {name} is not in publication {publication}");
+                    let add = match &self.unsuitable {
+                        Some(why) if !self.may_end_updates => {
+                            let add = Command::sql(&format!("{alter} {add};"));
+                            let what = (Diagnostic::new(missing).with_detail(why.message()))
+                                .with_steps(why.steps())
+                                .with_step(Step::with("only then run", add))
+                                .with_step(declare_final_inserts("run this command again"));
+                            return without_fix(Defect::NotPublished, what);
+                        }
+                        Some(_) if !p.delete => {
+                            format!("SET ({}); {alter} {add}", publish_option(false))
+                        }
+                        _ => add,
                     };
-                    return with_fix(
-                        Defect::NotPublished,
-                        format!("table {name} is not in publication {publication}"),
-                        &add,
-                    );
+                    return with_fix(Defect::NotPublished, missing, &add);
                 }
                 _ if table.filter().is_some() && !self.filtered => (
                     Defect::RowFilter,

@@ -1,0 +1,187 @@
+//! A growing array of bytes that keeps a bounded part in memory, and the rest in a file.
+
+/// The size of a page. A buffer with a very small limit has smaller ones.
+const PAGE_BYTES_MAX: usize = 4096;
+const PAGE_BYTES_MIN: usize = 64;
+/// The number of pages that stay allocated between transactions.
+const PAGES_KEPT: usize = 16;
+
+/// Says why a [`SpillFile`] could not be written or read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SpillError(pub String);
+
+/// The storage for the part of a transaction that exceeds the memory limit. The core performs no
+/// I/O, so its caller provides this.
+pub trait SpillFile: Send + Sync {
+    /// Stores `bytes` at this offset, which can be beyond the end.
+    fn write_at(&mut self, at: u64, bytes: &[u8]) -> Result<(), SpillError>;
+    /// Fills `bytes` with what was written at this offset.
+    fn read_at(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), SpillError>;
+    /// Discards the contents, and frees their space.
+    fn discard(&mut self);
+}
+
+/// Keeps everything in memory.
+impl SpillFile for Vec<u8> {
+    fn write_at(&mut self, at: u64, bytes: &[u8]) -> Result<(), SpillError> {
+        let range = at as usize..at as usize + bytes.len();
+        self.resize(self.len().max(range.end), 0);
+        self[range].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn read_at(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), SpillError> {
+        bytes.copy_from_slice(&self[at as usize..][..bytes.len()]);
+        Ok(())
+    }
+
+    fn discard(&mut self) {
+        *self = Vec::new();
+    }
+}
+
+/// A place in memory for one page.
+struct Frame {
+    page: u64,
+    /// Whether the file lacks the page's present contents.
+    is_dirty: bool,
+    bytes: Box<[u8]>,
+}
+
+/// Page `n` is cached in frame `n % frames_max`, so the file is used only once the length exceeds
+/// the limit.
+pub(super) struct SpillBuffer {
+    file: Box<dyn SpillFile>,
+    frames: Vec<Frame>,
+    frames_max: u64,
+    page_bytes: u64,
+    len: u64,
+}
+
+impl SpillBuffer {
+    /// Creates a buffer whose pages in memory take at most `limit` bytes.
+    pub(super) fn new(limit: usize, file: Box<dyn SpillFile>) -> Self {
+        let page_bytes = (limit / PAGES_KEPT).clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX);
+        SpillBuffer {
+            file,
+            frames: Vec::new(),
+            frames_max: (limit / page_bytes).max(1) as u64,
+            page_bytes: page_bytes as u64,
+            len: 0,
+        }
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Overwrites the bytes from `at` on. The buffer grows if they extend beyond its end.
+    pub(super) fn write(&mut self, mut at: u64, mut bytes: &[u8]) -> Result<(), SpillError> {
+        while !bytes.is_empty() {
+            let (frame, offset) = self.load(at)?;
+            let (part, rest) = bytes.split_at(bytes.len().min(frame.bytes.len() - offset));
+            frame.bytes[offset..][..part.len()].copy_from_slice(part);
+            frame.is_dirty = true;
+            (at, bytes) = (at + part.len() as u64, rest);
+            self.len = self.len.max(at);
+        }
+        Ok(())
+    }
+
+    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), SpillError> {
+        self.write(self.len, bytes)
+    }
+
+    pub(super) fn append_zeros(&mut self, count: u64) -> Result<(), SpillError> {
+        let end = self.len + count;
+        while self.len < end {
+            let part = (end - self.len).min(PAGE_BYTES_MAX as u64);
+            self.append(&[0; PAGE_BYTES_MAX][..part as usize])?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn read(&mut self, mut at: u64, mut bytes: &mut [u8]) -> Result<(), SpillError> {
+        while !bytes.is_empty() {
+            let (frame, offset) = self.load(at)?;
+            let (part, rest) = bytes.split_at_mut(bytes.len().min(frame.bytes.len() - offset));
+            part.copy_from_slice(&frame.bytes[offset..][..part.len()]);
+            (at, bytes) = (at + part.len() as u64, rest);
+        }
+        Ok(())
+    }
+
+    pub(super) fn read_words<const N: usize>(&mut self, at: u64) -> Result<[u64; N], SpillError> {
+        let mut words = [[0; 8]; N];
+        self.read(at, words.as_flattened_mut())?;
+        Ok(words.map(u64::from_ne_bytes))
+    }
+
+    pub(super) fn write_words<const N: usize>(
+        &mut self,
+        at: u64,
+        words: [u64; N],
+    ) -> Result<(), SpillError> {
+        self.write(at, words.map(u64::to_ne_bytes).as_flattened())
+    }
+
+    /// Ensures that reading needs no more room in the file.
+    pub(super) fn flush(&mut self) -> Result<(), SpillError> {
+        if self.has_spilled() {
+            for frame in &mut self.frames {
+                frame.store(&mut *self.file)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Empties the buffer, and frees the file and most of the memory.
+    pub(super) fn clear(&mut self) {
+        if self.has_spilled() {
+            self.file.discard();
+        }
+        self.frames.truncate(PAGES_KEPT);
+        for (page, frame) in (0..).zip(&mut self.frames) {
+            (frame.page, frame.is_dirty) = (page, false);
+        }
+        self.len = 0;
+    }
+
+    fn has_spilled(&self) -> bool {
+        self.len > self.frames_max * self.page_bytes
+    }
+
+    /// Returns the frame that has the byte at `at`, and that byte's offset in it.
+    #[inline]
+    fn load(&mut self, at: u64) -> Result<(&mut Frame, usize), SpillError> {
+        let page = at / self.page_bytes;
+        let place = (page % self.frames_max) as usize;
+        if place == self.frames.len() {
+            self.frames.push(Frame {
+                page,
+                is_dirty: false,
+                bytes: vec![0; self.page_bytes as usize].into(),
+            });
+        }
+        let (frame, start) = (&mut self.frames[place], page * self.page_bytes);
+        if frame.page != page {
+            frame.store(&mut *self.file)?;
+            if start < self.len {
+                self.file.read_at(start, &mut frame.bytes)?;
+            }
+            frame.page = page;
+        }
+        Ok((frame, (at - start) as usize))
+    }
+}
+
+impl Frame {
+    fn store(&mut self, file: &mut dyn SpillFile) -> Result<(), SpillError> {
+        if self.is_dirty {
+            file.write_at(self.page * self.bytes.len() as u64, &self.bytes)?;
+            self.is_dirty = false;
+        }
+        Ok(())
+    }
+}
