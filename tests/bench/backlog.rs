@@ -130,7 +130,7 @@ impl Backlog {
             "FOR TABLE outbox_event"
         };
         let publish = format!(
-            "CREATE PUBLICATION {PUBLICATION} {tables} WITH (publish = 'insert', publish_via_partition_root = true)"
+            "CREATE PUBLICATION {PUBLICATION} {tables} WITH (publish = 'insert, update', publish_via_partition_root = true)"
         );
         client.batch_execute(&publish).unwrap();
         client

@@ -296,7 +296,7 @@ fn prune_refuses_when_delivery_is_uncertain() {
     ));
     refused(&env, "was altered");
     env.sql(&format!(
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')"
     ));
     refused(&env, "was altered");
     env.run_ok(&["accept-gap"]);

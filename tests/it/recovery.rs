@@ -292,7 +292,7 @@ fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
     env.insert(1, 5); // never streamed
     env.insert(2, 5);
     env.sql(&format!(
-        "ALTER PUBLICATION {name} SET (publish = 'insert')"
+        "ALTER PUBLICATION {name} SET (publish = 'insert, update')"
     ));
     env.insert(1, 5);
     eventually("the events after the change are published", || {
@@ -922,7 +922,7 @@ fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     // Conversely, the events of a table that is no longer configured would be lost with the slot.
     env.configure(set().outbox(entry("outbox_event")));
     env.sql(&format!(
-        "ALTER PUBLICATION {} SET (publish = 'insert')",
+        "ALTER PUBLICATION {} SET (publish = 'insert, update')",
         env.publication
     ));
     env.wait_slot_released();
@@ -953,7 +953,7 @@ fn events_that_only_the_slot_has_are_not_discarded() {
     env.insert(3, 1);
     env.sql("DELETE FROM outbox_event WHERE order_id = 3");
     env.sql(&format!(
-        "ALTER PUBLICATION {} SET (publish = 'insert')",
+        "ALTER PUBLICATION {} SET (publish = 'insert, update')",
         env.publication
     ));
     let mut worker = env.start();

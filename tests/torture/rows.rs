@@ -14,7 +14,8 @@ use crate::support::worker::{Worker, status_bytes};
 const KEYS: u64 = 1000;
 /// The table has no indexes, so that millions of rows can be inserted in a minute.
 const TABLE: &str = "CREATE TABLE outbox_event (
-    event_id uuid NOT NULL, order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)";
+    event_id uuid NOT NULL, order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL);
+    ALTER TABLE outbox_event REPLICA IDENTITY FULL";
 
 fn new_env() -> TestEnv {
     let settings = [

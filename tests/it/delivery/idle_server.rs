@@ -93,7 +93,8 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
 #[apply(test)]
 fn a_new_partition_is_detected_although_nothing_is_written() {
     let tables = "CREATE TABLE outbox_event (event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id bigint NOT NULL,
-        revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL) PARTITION BY RANGE (revision);
+        revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL, PRIMARY KEY (order_id, revision))
+                  PARTITION BY RANGE (revision);
         CREATE TABLE first PARTITION OF outbox_event FOR VALUES FROM (1) TO (10)";
     let (mut env, mut worker) = quiet(&Arc::new(Postgres::start(&[])), tables, "");
     env.sql("CREATE TABLE second PARTITION OF outbox_event FOR VALUES FROM (10) TO (20)");

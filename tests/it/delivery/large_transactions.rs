@@ -203,7 +203,7 @@ fn stray_abort(server: &Arc<Postgres>) {
     scene.env.run_ok(&["peek"]);
     // The worker checks this change with `test_decoding`, which the same message would crash.
     let publication = &scene.env.publication;
-    let alter = format!("ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    let alter = format!("ALTER PUBLICATION {publication} SET (publish = 'insert, update')");
     scene.env.sql(&alter);
     scene.env.configure(set().worker("streaming = false"));
     scene.worker = scene.env.start_streaming();

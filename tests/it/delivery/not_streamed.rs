@@ -112,7 +112,7 @@ fn a_backfill_is_not_advised_for_rows_that_predate_the_stream() {
     env.insert(1, 3);
     let (slot, publication) = (env.slot.clone(), env.publication.clone());
     env.sql(&format!(
-        "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"
+        "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert, update')"
     ));
     env.sql(&format!(
         "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"

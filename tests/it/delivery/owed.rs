@@ -117,7 +117,7 @@ fn removing_a_table_names_what_is_owed_for_it() {
     env.exempt(EVENTS, "no event is streamed");
     env.use_separate_publication();
     env.insert(1, 3);
-    env.sql("CREATE TABLE extra (LIKE outbox_event); INSERT INTO extra SELECT * FROM outbox_event LIMIT 2");
+    env.sql("CREATE TABLE extra (LIKE outbox_event INCLUDING ALL); INSERT INTO extra SELECT * FROM outbox_event LIMIT 2");
     let topic = env.topic.name.clone();
     let section = |table| format!("[[outbox]]\ntable = 'public.{table}'\ntopic = '{topic}'\n");
     env.configure(set().outbox(section("outbox_event") + &section("extra")));

@@ -493,11 +493,11 @@ fn automatic_recovery_verification_and_pruning_follow_the_tables() {
 fn names_with_an_asterisk_keep_their_meaning() {
     let mut tenants = Tenants::new();
     tenants.env.sql(
-        r#"CREATE TABLE "a*" (LIKE outbox_event INCLUDING DEFAULTS); CREATE TABLE ab (LIKE outbox_event INCLUDING DEFAULTS);
-           CREATE TABLE "b*" (LIKE outbox_event INCLUDING DEFAULTS); CREATE TABLE bb (LIKE outbox_event INCLUDING DEFAULTS);
-           CREATE TABLE c_named (LIKE outbox_event INCLUDING DEFAULTS); CREATE TABLE cxy (LIKE outbox_event INCLUDING DEFAULTS);
-           CREATE VIEW c_view AS TABLE outbox_event; CREATE TABLE "c_"".1" (LIKE outbox_event INCLUDING DEFAULTS);
-           CREATE TABLE c_parts (LIKE outbox_event INCLUDING DEFAULTS) PARTITION BY LIST (order_id);
+        r#"CREATE TABLE "a*" (LIKE outbox_event INCLUDING ALL); CREATE TABLE ab (LIKE outbox_event INCLUDING ALL);
+           CREATE TABLE "b*" (LIKE outbox_event INCLUDING ALL); CREATE TABLE bb (LIKE outbox_event INCLUDING ALL);
+           CREATE TABLE c_named (LIKE outbox_event INCLUDING ALL); CREATE TABLE cxy (LIKE outbox_event INCLUDING ALL);
+           CREATE VIEW c_view AS TABLE outbox_event; CREATE TABLE "c_"".1" (LIKE outbox_event INCLUDING ALL);
+           CREATE TABLE c_parts (LIKE outbox_event INCLUDING DEFAULTS, PRIMARY KEY (order_id, revision)) PARTITION BY LIST (order_id);
            CREATE TABLE c_parts_1 PARTITION OF c_parts DEFAULT"#,
     );
     tenants.configure(&["a*", "\"b*\"", "c_*", "c_named"], "");
@@ -507,7 +507,7 @@ fn names_with_an_asterisk_keep_their_meaning() {
 
     // A later table with the pattern's name is one more match. A detached partition is none.
     tenants.env.sql(
-        r#"CREATE TABLE "c_*" (LIKE outbox_event INCLUDING DEFAULTS); ALTER TABLE c_parts DETACH PARTITION c_parts_1"#,
+        r#"CREATE TABLE "c_*" (LIKE outbox_event INCLUDING ALL); ALTER TABLE c_parts DETACH PARTITION c_parts_1"#,
     );
     assert_eq!(tenants.init()["added_tables"], json!(["public.c_*"]));
     tenants.insert_into("\"a*\"", 1, 1);
@@ -543,7 +543,7 @@ fn a_table_that_is_added_while_the_worker_checks_the_wal_stays_recorded() {
         "UPDATE outbox_tailer.position SET descriptor = descriptor #- '{tables,tenant_2.outbox}'",
     );
     let alter = format!(
-        "ALTER PUBLICATION {} SET (publish = 'insert')",
+        "ALTER PUBLICATION {} SET (publish = 'insert, update')",
         env.publication
     );
     env.sql(&alter);

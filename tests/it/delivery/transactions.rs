@@ -232,7 +232,7 @@ fn postgresql_14_refuses_a_recovery_into_a_table_that_has_become_partitioned() {
     env.init();
     env.sql(&format!(
         "DROP TABLE outbox_event; {PARTITIONED};
-         ALTER PUBLICATION {0} SET (publish = 'insert'); ALTER PUBLICATION {0} ADD TABLE outbox_event",
+         ALTER PUBLICATION {0} SET (publish = 'insert, update'); ALTER PUBLICATION {0} ADD TABLE outbox_event",
         env.publication
     ));
     env.assert_usage_error(&["recover"], &["accept_partitions_on_14 = true"]);
@@ -404,7 +404,7 @@ fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     let attach = "ALTER TABLE all_events ATTACH PARTITION outbox_event DEFAULT";
     let publication = |env: &mut TestEnv| {
         let make = format!(
-            "CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert', publish_via_partition_root = true)",
+            "CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert, update', publish_via_partition_root = true)",
             env.publication
         );
         env.sql(&make);
@@ -751,7 +751,7 @@ fn other_tables_in_the_publication_are_ignored() {
     let mut env = TestEnv::new();
     env.sql("CREATE TABLE orders (order_id bigint, payload text)");
     let make = format!(
-        "CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert')",
+        "CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert, update')",
         env.publication
     );
     env.sql(&make);

@@ -241,7 +241,7 @@ fn following_the_hint_resumes_after_a_publication_change() {
         "ALTER PUBLICATION $P SET (publish = 'update')",
         "ALTER PUBLICATION $P DROP TABLE outbox_event",
         "DROP PUBLICATION $P",
-        "DROP PUBLICATION $P; CREATE PUBLICATION $P FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)",
+        "DROP PUBLICATION $P; CREATE PUBLICATION $P FOR TABLE outbox_event WITH (publish = 'insert, update', publish_via_partition_root = true)",
     ];
     for (change, session) in changes.into_iter().zip(2..) {
         env.sql(&change.replace("$P", &env.publication.clone()));

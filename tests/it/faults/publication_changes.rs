@@ -21,7 +21,7 @@ fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
     env.sql(&format!("CREATE ROLE {role} SUPERUSER"));
     let publication = env.publication.clone();
     let changes = [
-        format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"),
+        format!("ALTER PUBLICATION {publication} SET (publish = 'insert, update')"),
         format!("ALTER PUBLICATION {publication} OWNER TO {role}"),
         // The loop adds the table again at once, with no row written in between.
         format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"),
@@ -102,7 +102,7 @@ fn a_row_written_during_a_change_and_committed_later_is_detected() {
     )
     .unwrap();
     env.sql(&format!(
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')"
     ));
     worker.signal("CONT");
     // No other row may come first, because the server would cache from it how the table is
@@ -122,7 +122,7 @@ fn a_change_that_is_undone_before_the_next_start_still_halts_the_worker() {
         shared_postgres(),
         shared_kafka(),
         "CREATE TABLE outbox_event (event_id uuid DEFAULT gen_random_uuid(), order_id bigint NOT NULL, revision bigint NOT NULL,
-           event_type text NOT NULL, payload jsonb NOT NULL) PARTITION BY RANGE (order_id);
+           event_type text NOT NULL, payload jsonb NOT NULL, PRIMARY KEY (order_id, revision)) PARTITION BY RANGE (order_id);
          CREATE TABLE first PARTITION OF outbox_event FOR VALUES FROM (0) TO (100)",
         &[],
     );
@@ -157,7 +157,7 @@ fn without_a_free_slot_to_check_the_wal_a_change_halts_the_worker() {
     env.topic.wait_for_count(1);
     let publication = env.publication.clone();
     env.sql(&format!(
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')"
     ));
     noise(&mut env);
     worker.wait_for_refusal("publication");

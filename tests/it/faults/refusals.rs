@@ -439,7 +439,7 @@ fn a_publication_recreated_under_load_halts_the_worker() {
         (env.value::<i64>("SELECT count(*) FROM outbox_event") > rows + 20).then_some(())
     });
     env.sql(&format!(
-        "CREATE PUBLICATION {name} FOR TABLE outbox_event WITH (publish = 'insert')"
+        "CREATE PUBLICATION {name} FOR TABLE outbox_event WITH (publish = 'insert, update')"
     ));
     let mut worker = worker;
     worker.wait_for_refusal("publication");
@@ -484,7 +484,7 @@ fn changed_and_back(there: &str, back: &str) {
 fn a_publication_change_reverted_between_two_checks_halts_the_worker() {
     changed_and_back(
         "ALTER PUBLICATION $P SET (publish = 'update')",
-        "ALTER PUBLICATION $P SET (publish = 'insert')",
+        "ALTER PUBLICATION $P SET (publish = 'insert, update')",
     );
 }
 

@@ -408,7 +408,7 @@ fn cutover_drains_eventuates_table_with_an_id_from_a_member() {
 #[before_release]
 fn cutover_drains_every_row_although_their_ids_are_equal() {
     let mut env = with_tables(
-        r#"CREATE TABLE events (n serial, payload jsonb, published_at timestamptz);
+        r#"CREATE TABLE events (n serial PRIMARY KEY, payload jsonb, published_at timestamptz);
            INSERT INTO events (payload) SELECT '{"id": 1}' FROM generate_series(1, 1010)"#,
     );
     env.configure(set().outbox(format!(

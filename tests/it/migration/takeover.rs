@@ -220,7 +220,8 @@ fn consumers_of_a_java_poller_apply_each_event_once() {
 
 #[apply(test)]
 fn consumers_of_a_poller_with_a_flag_and_no_index_apply_each_event_once() {
-    let env = shop(UUID);
+    let mut env = shop(UUID);
+    env.configure(set().without_updates());
     let send = librdkafka(&env, "fnv1a");
     let claim = "UPDATE outbox_event SET sent = true WHERE NOT sent";
     cut_over(env, send, claim, WITH_MESSAGE_ID, &["--flag", "sent"]);
@@ -343,5 +344,6 @@ fn the_comparison_finds_old_rows_through_the_index_and_never_scans_the_table() {
     };
     compares(&env, "compared 40 of");
     env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
+    env.configure(set().without_updates());
     compares(&env, "compared no records");
 }

@@ -151,7 +151,7 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     env.init();
     sql(
         &mut env,
-        "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')",
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update, truncate')",
     );
     let (code, first) = status(&env);
     assert!(
@@ -168,7 +168,7 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     let mut worker = env.start_and_deliver(1);
     sql(
         &mut env,
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')",
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')",
     );
     env.insert(1, 1);
     assert_eq!(status(&env).0, Some(0));
@@ -203,7 +203,7 @@ fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_chec
     env.insert(1, 1);
     sql(
         &mut env,
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')",
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')",
     );
     assert!(status(&env).1.starts_with("WAITING: "));
     assert_eq!(env.run(&["run", "--exit-on-refusal"]).code, Some(3));
@@ -309,7 +309,7 @@ fn the_documented_role_can_verify_a_change_after_a_write_to_another_schema() {
     env.log_in_as_tailer();
     sql(
         &mut env,
-        "INSERT INTO \"The App\".t VALUES (1); ALTER PUBLICATION {publication} SET (publish = 'insert')",
+        "INSERT INTO \"The App\".t VALUES (1); ALTER PUBLICATION {publication} SET (publish = 'insert, update')",
     );
     env.insert(1, 1);
     let mut worker = env.start();

@@ -126,7 +126,7 @@ fn suggested_sql_runs_for_a_schema_whose_name_contains_a_dot() {
     let mut env = TestEnv::new();
     env.sql(&format!(
         r#"CREATE SCHEMA "a.b"; CREATE TABLE "a.b"."c.d" (LIKE outbox_event INCLUDING ALL);
-           CREATE PUBLICATION {} WITH (publish = 'insert')"#,
+           CREATE PUBLICATION {} WITH (publish = 'insert, update')"#,
         env.publication
     ));
     env.configure(set().outbox(format!(

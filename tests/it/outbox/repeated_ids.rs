@@ -101,6 +101,7 @@ fn equal_rows_stay_listed_as_not_streamed_if_only_one_is_published() {
         "CREATE TABLE outbox_event (order_id bigint NOT NULL, revision bigint, event_type text, payload text, at timestamptz);
          INSERT INTO outbox_event VALUES (1, 1, 'E', 'equal', '2020-01-01'), (1, 1, 'E', 'equal', '2022-01-01')",
     );
+    env.configure(set().without_updates());
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
     let first = ["--time-column", "at", "--until", "2021-01-01"];
@@ -115,6 +116,7 @@ fn equal_rows_stay_listed_as_not_streamed_if_only_one_is_published() {
 fn a_record_proves_only_the_row_with_its_topic_and_value() {
     let other = "CREATE TABLE other (LIKE outbox_event INCLUDING DEFAULTS)";
     let mut env = environment(&format!("{REVISIONS}; {other}"));
+    env.configure(set().without_updates());
     let second = format!("{}.second", env.topic.name);
     let second = Topic::create(&env.topic.brokers, &second, 1, &[]);
     let topic = env.topic.name.clone();
@@ -229,7 +231,7 @@ fn parked_and_deleted_events_are_told_from_others_with_their_id() {
     assert!(plan.stdout.contains("has 1 event to discard"), "{plan:#?}");
     let publication = env.publication.clone();
     env.sql(&format!(
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')"
     ));
     env.assert_usage_error(&["recover"], &["1 event is in replication slot"]);
 }
@@ -238,6 +240,7 @@ fn parked_and_deleted_events_are_told_from_others_with_their_id() {
 fn a_missing_row_stays_listed_although_another_with_its_id_and_key_is_found() {
     let mut env = environment(REVISIONS);
     env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
+    env.configure(set().without_updates());
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     write(&mut env, 1, "found");

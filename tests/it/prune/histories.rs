@@ -363,7 +363,7 @@ impl History {
                 let hide = format!("ALTER PUBLICATION {publication} SET (publish = 'update')");
                 if self.attempt(&hide) {
                     self.insert();
-                    self.succeed(&hide.replace("'update'", "'insert'"));
+                    self.succeed(&hide.replace("'update'", "'insert, update'"));
                 }
             }
             1 => {

@@ -23,7 +23,7 @@ const RETENTION: &[(&str, &str)] = &[("retention.ms", "604800000")];
 const MORE_COLUMNS: &str = "ALTER TABLE outbox_event ADD n bigserial, ADD created_at timestamptz DEFAULT clock_timestamp()";
 
 const PARTITIONED: &str = "ALTER TABLE outbox_event RENAME TO former;
-    CREATE TABLE outbox_event (LIKE former INCLUDING DEFAULTS, UNIQUE (order_id, revision)) PARTITION BY RANGE (order_id);
+    CREATE TABLE outbox_event (LIKE former INCLUDING DEFAULTS, PRIMARY KEY (order_id, revision)) PARTITION BY RANGE (order_id);
     CREATE TABLE others PARTITION OF outbox_event DEFAULT";
 
 const COPY: &str = "INSERT INTO outbox_event SELECT * FROM former;
@@ -65,10 +65,8 @@ fn assert_recovers(env: &TestEnv, arguments: &[&str], expected: &Value) {
 
 fn partition(env: &mut TestEnv, fill: &str) {
     let publication = &env.publication;
-    // The new table has no primary key, so `status` would advise ending the updates too.
     env.sql(&format!(
-        "{PARTITIONED}; ALTER PUBLICATION {publication} SET (publish = 'insert');
-         ALTER PUBLICATION {publication} SET TABLE outbox_event; {fill}"
+        "{PARTITIONED}; ALTER PUBLICATION {publication} SET TABLE outbox_event; {fill}"
     ));
 }
 
@@ -510,7 +508,8 @@ fn a_table_that_has_become_a_partition_keeps_its_proof() {
     deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
     delete_records(&env, 0);
     env.insert(1, 2);
-    let attach = "ALTER TABLE outbox_event ATTACH PARTITION former FOR VALUES FROM (0) TO (10)";
+    let attach = "ALTER TABLE former DROP CONSTRAINT outbox_event_pkey, DROP CONSTRAINT outbox_order_revision_key;
+                  ALTER TABLE outbox_event ATTACH PARTITION former FOR VALUES FROM (0) TO (10)";
     partition(&mut env, attach);
     env.insert(1, 1);
     env.insert(20, 1);

@@ -168,7 +168,7 @@ fn events_written_during_a_publication_change_are_recorded() {
             && early.stderr.contains("then run this command again")
     );
     env.sql(&format!(
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')"
     ));
     env.insert(4, 3); // streamed
     let mut worker = env.start();
@@ -188,7 +188,7 @@ fn a_recreated_publication_records_all_undelivered_events() {
     env.sql(&format!("DROP PUBLICATION {publication}"));
     env.insert(2, 3);
     env.sql(&format!(
-        "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"
+        "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert, update')"
     ));
     worker.wait_for_refusal("publication");
     env.insert(3, 3);
@@ -211,7 +211,7 @@ fn accept_gap_waits_for_writers_that_started_before_the_repair() {
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
     writer.batch_execute(&format!("BEGIN; {insert}")).unwrap();
     env.sql(&format!(
-        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, update')"
     ));
     let early = env.run(&["accept-gap", "--wait", "2"]);
     assert_eq!(early.code, Some(4), "{early:#?}");

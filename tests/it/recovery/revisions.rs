@@ -88,7 +88,8 @@ fn the_table_is_read_neither_in_index_order_nor_once_for_each_key() {
 fn the_same_revisions_are_missing_with_and_without_an_index() {
     let mut env = with_gap(
         "CREATE TABLE outbox_event (event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id varchar(9) NOT NULL,
-           revision integer NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL) PARTITION BY RANGE (revision);
+           revision integer NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL, PRIMARY KEY (event_id, revision))
+         PARTITION BY RANGE (revision);
          CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM (0) TO (3);
          CREATE TABLE late PARTITION OF outbox_event DEFAULT",
         "VALUES (1, 1), (1, 2), (2, 1), (2, 2), (4, 1), (5, 2), (5, 3)",

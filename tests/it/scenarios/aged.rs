@@ -151,7 +151,7 @@ impl Installation {
             Setup::AdoptSlot => {
                 let publication = self.env.publication.clone();
                 self.env.sql(&format!(
-                    "CREATE PUBLICATION {publication} FOR TABLE events WITH (publish = 'insert')"
+                    "CREATE PUBLICATION {publication} FOR TABLE events WITH (publish = 'insert, update')"
                 ));
                 create_slot(&mut self.env);
                 &["init", "--adopt-slot", &slot]

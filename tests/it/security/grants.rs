@@ -332,7 +332,7 @@ fn a_command_that_lacks_a_privilege_changes_nothing() {
     let slot = env.slot.clone();
     env.assert_usage_error(&["drop", "--give-up-undelivered", &slot], &["lacks these"]);
     env.assert_usage_error(&["init", "--start-over", "--from-now"], &["lacks these"]);
-    env.sql("CREATE TABLE second (LIKE outbox_event)");
+    env.sql("CREATE TABLE second (LIKE outbox_event INCLUDING ALL)");
     let entry = |table| {
         format!(
             "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",

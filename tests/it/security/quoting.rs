@@ -140,7 +140,7 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
     let owner = format!("*/ SELECT 1/0; /* {}", env.database);
     env.sql(&format!(
         "CREATE ROLE \"{owner}\"; CREATE ROLE {role} LOGIN REPLICATION;
-         CREATE TABLE \"{table}\" (LIKE outbox_event); ALTER TABLE \"{table}\" ALTER order_id DROP NOT NULL, OWNER TO \"{owner}\""
+         CREATE TABLE \"{table}\" (LIKE outbox_event INCLUDING ALL); ALTER TABLE \"{table}\" ALTER order_id DROP NOT NULL, OWNER TO \"{owner}\""
     ));
     let name = serde_json::json!(format!("\"{table}\""));
     env.settings.outbox = format!("[[outbox]]\ntable = {name}\ntopic = '{}'\n", env.topic.name);

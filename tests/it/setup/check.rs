@@ -261,7 +261,7 @@ const FAULTS: &[Fault] = &[
     },
     Fault {
         name: "publication_changed",
-        seed: "ALTER PUBLICATION {publication} SET (publish = 'insert')",
+        seed: "ALTER PUBLICATION {publication} SET (publish = 'insert, update')",
         undo: "",
     },
 ];

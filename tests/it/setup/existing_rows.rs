@@ -182,7 +182,7 @@ fn the_first_init_publishes_the_rows_of_its_snapshot_and_verify_and_prune_agree(
 fn rows_of_unknown_order_keep_a_table_out_unless_any_order_is_accepted() {
     let mut env = streaming_another_table(TestEnv::new());
     env.sql(
-        "CREATE TABLE unordered (id text, aggregateid text, type text, payload text, at date);
+        "CREATE TABLE unordered (id text PRIMARY KEY, aggregateid text, type text, payload text, at date);
          INSERT INTO unordered VALUES ('a', 'k', 't', '1', '2020-01-01'), ('b', 'k', 't', '2', '2020-01-01'), ('c', 'alone', 't', '3', NULL)",
     );
     let other = env.settings.outbox.clone();
@@ -377,8 +377,8 @@ fn writers_do_not_wait_for_a_kafka_that_stalls_under_the_lock() {
 fn a_partition_that_is_attached_meanwhile_has_its_rows_published() {
     let mut env = streaming_another_table(calm());
     env.sql(
-        "ALTER TABLE outbox_event RENAME TO late;
-         CREATE TABLE outbox_event (LIKE late INCLUDING DEFAULTS) PARTITION BY RANGE (order_id);
+        "ALTER TABLE outbox_event RENAME TO late; ALTER TABLE late DROP CONSTRAINT outbox_event_pkey;
+         CREATE TABLE outbox_event (LIKE late INCLUDING DEFAULTS, PRIMARY KEY (event_id, order_id)) PARTITION BY RANGE (order_id);
          CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM (0) TO (7);
          INSERT INTO late (order_id, revision, event_type, payload) VALUES (7, 1, 'OrderPaid', '{}')",
     );
@@ -416,7 +416,7 @@ fn a_slot_with_a_row_filter_publishes_only_its_own_rows() {
 fn create_tenants(env: &mut TestEnv, numbers: std::ops::Range<u32>) {
     for n in numbers {
         env.sql(&format!(
-            "CREATE SCHEMA tenant_{n}; CREATE TABLE tenant_{n}.outbox (LIKE outbox_event INCLUDING DEFAULTS);
+            "CREATE SCHEMA tenant_{n}; CREATE TABLE tenant_{n}.outbox (LIKE outbox_event INCLUDING ALL);
              INSERT INTO tenant_{n}.outbox (order_id, revision, event_type, payload) VALUES ({n}, 2, 'x', '{{}}'), ({n}, 1, 'x', '{{}}')"
         ));
     }

@@ -712,7 +712,7 @@ fn an_existing_slot_is_adopted_only_on_request() {
             "leaves the events in this slot unpublished",
         ],
     );
-    env.sql(&format!("SELECT pg_drop_replication_slot('{slot}'); CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"));
+    env.sql(&format!("SELECT pg_drop_replication_slot('{slot}'); CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert, update')"));
     env.sql(&created);
     env.assert_usage_error(
         &["init"],

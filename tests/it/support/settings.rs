@@ -33,6 +33,8 @@ sections! {
     /// The connection string itself.
     url,
     postgres,
+    /// The line of `[postgres]` that [`Changes::without_updates`] writes.
+    updates,
     kafka,
     properties,
     witness,
@@ -40,6 +42,13 @@ sections! {
     observe,
     /// Whole `[[outbox]]` tables; empty means the order outbox with the test's topic.
     outbox,
+}
+
+impl Changes {
+    /// Declares that every INSERT has its final values, whatever else `[postgres]` has.
+    pub fn without_updates(self) -> Self {
+        self.updates("updates = false")
+    }
 }
 
 pub fn set() -> Changes {

@@ -186,8 +186,8 @@ impl TestEnv {
         }
         writeln!(
             text,
-            "{}\n[kafka]\nbrokers = {:?}\n{}",
-            s.postgres, self.brokers, s.kafka
+            "{}\n{}\n[kafka]\nbrokers = {:?}\n{}",
+            s.postgres, s.updates, self.brokers, s.kafka
         )
         .unwrap();
         let shutdown_timeout = if s.worker.contains("shutdown_timeout_ms") {

@@ -49,7 +49,8 @@ pub const ODD_KEY: &str = "k: run `echo INJECTED`\x1b[2J\u{9b}\nFINE \u{202e}k";
 /// record above 10 kB.
 pub fn text_outbox(settings: &str) -> TestEnv {
     let table =
-        "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
+        "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text);
+                 ALTER TABLE texts REPLICA IDENTITY FULL";
     let limit = [("max.message.bytes", "10000")];
     let mut env = TestEnv::with(
         shared_postgres(),

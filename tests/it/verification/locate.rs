@@ -171,7 +171,9 @@ fn a_dead_letter_in_a_topic_that_fits_the_template_belongs_to_its_row() {
     let mut env = small_limit("");
     env.exempt(EVENTS, "the events are in another table");
     let topic = env.topic.name.clone();
-    env.sql("CREATE TABLE texts (id bigint, aggregateid text, type text, payload text)");
+    env.sql(
+        "CREATE TABLE texts (id bigint PRIMARY KEY, aggregateid text, type text, payload text)",
+    );
     env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{{type}}'\n\
          on_poison = 'dead_letter'\ndead_letter_topic = '{topic}.dead'\n"

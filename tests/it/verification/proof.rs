@@ -457,6 +457,7 @@ fn a_backlog_beyond_the_limit_is_compared_in_steps() {
     let mut env = unjudged(TestEnv::on(postgres, servers::shared_kafka()));
     prune_in_worker(&mut env);
     env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
+    env.configure(set().without_updates());
     env.init();
     // Every partition needs a record, so that it can be trimmed.
     let mut worker = env.start_streaming();

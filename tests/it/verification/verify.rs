@@ -317,9 +317,10 @@ fn set_up_a_and_b(env: &mut TestEnv) {
 fn json_columns_can_be_the_id_the_key_and_the_order() {
     let mut env = edited_env();
     env.sql(
-        "CREATE TABLE a (id json NOT NULL, aggregateid json NOT NULL, payload text, type text)",
+        "CREATE TABLE a (id json NOT NULL, aggregateid json NOT NULL, payload text, type text);
+         ALTER TABLE a REPLICA IDENTITY FULL",
     );
-    env.sql("CREATE TABLE b (id smallint NOT NULL, aggregateid uuid NOT NULL, payload jsonb, type text)");
+    env.sql("CREATE TABLE b (id smallint PRIMARY KEY, aggregateid uuid NOT NULL, payload jsonb, type text)");
     set_up_a_and_b(&mut env);
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO a VALUES ('[1]', '[ 7]', 'streamed')");
@@ -353,6 +354,7 @@ fn json_columns_can_be_the_id_the_key_and_the_order() {
 fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     let mut env = edited_env();
     env.sql("CREATE TABLE a (id int NOT NULL, aggregateid text NOT NULL, payload text, type text); CREATE TABLE b (LIKE a)");
+    env.configure(set().without_updates());
     set_up_a_and_b(&mut env);
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO a VALUES (1, 'x', repeat('x', 2000000))");
@@ -425,7 +427,7 @@ fn topics_read_during_a_large_scan_and_after_it_are_each_read_once() {
     const ROWS: u64 = 450_000;
     let mut env = edited_env();
     env.sql(
-        "CREATE TABLE large (id int NOT NULL, aggregateid int NOT NULL, payload text, type text)",
+        "CREATE TABLE large (id int PRIMARY KEY, aggregateid int NOT NULL, payload text, type text)",
     );
     let prefix = env.topic.name.clone();
     let topics = ["first", "second"].map(|name| format!("{prefix}.{name}"));

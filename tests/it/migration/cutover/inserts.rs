@@ -12,13 +12,16 @@ const TABLE: &str =
 const INSERT: &str = "INSERT INTO outbox_event (order_id) VALUES (1)";
 const FLAG: &[&str] = &["cutover", "--flag", "sent", "--drain", "--wait", "60"];
 
+/// The table has no primary key, so that each test can choose its indexes and partitions.
 fn env() -> TestEnv {
-    TestEnv::with(
+    let mut env = TestEnv::with(
         servers::shared_postgres(),
         servers::shared_kafka(),
         TABLE,
         &[],
-    )
+    );
+    env.configure(set().without_updates());
+    env
 }
 
 /// Replaces the table. `rest` follows its column list.

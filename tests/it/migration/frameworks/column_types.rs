@@ -14,7 +14,7 @@ fn configure(env: &mut TestEnv, settings: &str) {
 #[apply(test)]
 fn a_large_object_payload_or_a_spread_array_is_refused_only_in_a_new_table() {
     let mut env = with_tables(
-        "CREATE TABLE events (id text NOT NULL, payload text, lob oid, tags text[], published_at timestamptz)",
+        "CREATE TABLE events (id text PRIMARY KEY, payload text, lob oid, tags text[], published_at timestamptz)",
     );
     let warns = |env: &TestEnv| findings(env).iter().any(|found| found == "column_type");
     let large_object = "payload = 'lob'\nheaders = []";
@@ -40,8 +40,9 @@ fn a_large_object_payload_or_a_spread_array_is_refused_only_in_a_new_table() {
 
 #[apply(test)]
 fn a_time_setting_that_cannot_take_effect_is_refused() {
-    let mut env =
-        with_tables("CREATE TABLE events (id text NOT NULL, payload text, n int, at timestamptz)");
+    let mut env = with_tables(
+        "CREATE TABLE events (id text PRIMARY KEY, payload text, n int, at timestamptz)",
+    );
     for (settings, says) in [
         (
             "headers = [{ name = 'at', column = 'at' }]\ntime_precision = 'isostring'",

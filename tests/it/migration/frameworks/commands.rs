@@ -11,7 +11,7 @@ use crate::support::test_env::TestEnv;
 use crate::support::verification::{next_pass, sorted, verify};
 
 const TABLE: &str = "
-CREATE TABLE message (n bigint NOT NULL, headers text NOT NULL, payload text NOT NULL, published smallint DEFAULT 0, published_at timestamptz)
+CREATE TABLE message (n bigint PRIMARY KEY, headers text NOT NULL, payload text NOT NULL, published smallint DEFAULT 0, published_at timestamptz)
   PARTITION BY RANGE (n);
 CREATE TABLE message_new PARTITION OF message FOR VALUES FROM (1) TO (100)";
 
@@ -133,7 +133,7 @@ fn operate(mut env: TestEnv) {
     let kept: Vec<i64> = env.value("SELECT ARRAY(SELECT n FROM message ORDER BY n)");
     assert_eq!(kept, [4, 7]);
 
-    env.sql("CREATE TABLE message_old (LIKE message)");
+    env.sql("CREATE TABLE message_old (LIKE message INCLUDING ALL)");
     insert_into(&mut env, "message_old", 0, NOW_MS);
     env.sql("ALTER TABLE message ATTACH PARTITION message_old FOR VALUES FROM (0) TO (1)");
     watermark_passed(&mut env);

@@ -289,7 +289,7 @@ fn prune_keeps_a_delayed_row_that_an_earlier_configuration_called_delivered() {
 #[before_release]
 fn a_partition_with_a_delayed_row_is_not_dropped() {
     let mut env = with_tables(
-        "CREATE TABLE events (id text NOT NULL, payload jsonb, day date) PARTITION BY RANGE (day);
+        "CREATE TABLE events (id text NOT NULL, payload jsonb, day date, PRIMARY KEY (id, day)) PARTITION BY RANGE (day);
          CREATE TABLE old PARTITION OF events FOR VALUES FROM ('2001-01-01') TO ('2001-02-01')",
     );
     env.configure(set().outbox(format!(
@@ -359,7 +359,7 @@ fn handback_warns_of_a_skipped_delayed_row() {
 fn only_the_label_of_a_status_column_suggests_a_delay() {
     let mut env = with_tables(
         "CREATE TYPE kind AS ENUM ('FlightBooked', 'FlightDelayed'); CREATE TYPE progress AS ENUM ('New', 'Delayed');
-         CREATE TABLE events (id text NOT NULL, payload text, event_type kind, flight_status progress)",
+         CREATE TABLE events (id text PRIMARY KEY, payload text, event_type kind, flight_status progress)",
     );
     env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []\n",
@@ -378,7 +378,8 @@ fn only_the_label_of_a_status_column_suggests_a_delay() {
 #[before_release]
 fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
     let mut env = with_tables(
-        "CREATE TABLE flags (id text, payload text, later boolean); CREATE TABLE padded (id text, payload text, later char(10))",
+        "CREATE TABLE flags (id text PRIMARY KEY, payload text, later boolean);
+         CREATE TABLE padded (id text PRIMARY KEY, payload text, later char(10))",
     );
     let configure = |env: &mut TestEnv, flag: &str| {
         let table = |(name, value)| {
@@ -434,7 +435,7 @@ fn a_delayed_status_parks_rows_but_does_not_end_the_warning_about_cap() {
 #[apply(test)]
 fn delayed_is_advised_only_for_a_due_time_that_can_be_null() {
     let mut env = with_tables(
-        "CREATE TABLE events (id text NOT NULL, payload text, available_at timestamptz, published_at timestamptz)",
+        "CREATE TABLE events (id text PRIMARY KEY, payload text, available_at timestamptz, published_at timestamptz)",
     );
     env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []\n",

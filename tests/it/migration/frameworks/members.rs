@@ -108,7 +108,7 @@ fn sql_and_the_stream_read_the_same_ids(mut env: TestEnv) {
     worker.stop();
 }
 
-const DOCUMENTS: &str = "CREATE TABLE documents (n serial, body text)";
+const DOCUMENTS: &str = "CREATE TABLE documents (n serial PRIMARY KEY, body text)";
 
 #[apply(test)]
 #[before_release]
@@ -130,7 +130,9 @@ fn sql_and_the_stream_agree_on_postgres_14() {
 #[apply(test)]
 #[before_release]
 fn the_commands_select_rows_by_their_members() {
-    let mut env = with_tables("CREATE TABLE events (meta jsonb, route json, body text)");
+    let mut env = with_tables(
+        "CREATE TABLE events (meta jsonb, route json, body text); ALTER TABLE events REPLICA IDENTITY FULL",
+    );
     let letters = Topic::create(&env.brokers, &format!("{}_dead", env.database), 1, &[]);
     env.configure(set().kafka("delivery = 'exactly_once'").outbox(format!(
         "[[outbox]]
@@ -216,7 +218,8 @@ fn the_commands_select_rows_by_their_members() {
 #[apply(test)]
 #[before_release]
 fn an_invalid_mapping_is_a_usage_error() {
-    let mut env = with_tables("CREATE TABLE events (id text, meta text, payload bytea)");
+    let mut env =
+        with_tables("CREATE TABLE events (id text PRIMARY KEY, meta text, payload bytea)");
     let member = "members.m = { column = 'meta', path = 'a' }";
     for (lines, says) in [
         ("key = true", "key = false"),
@@ -266,7 +269,7 @@ fn an_invalid_mapping_is_a_usage_error() {
 #[apply(test)]
 #[before_release]
 fn members_work_in_logical_messages_and_as_avro() {
-    let mut env = with_tables("CREATE TABLE events (id text, body text)");
+    let mut env = with_tables("CREATE TABLE events (id text PRIMARY KEY, body text)");
     let registry = Registry::start();
     let record = r#"{"type": "record", "name": "Paid", "fields": [{"name": "n", "type": "long"}]}"#;
     let key = registry.register("paid-key", r#""long""#);
@@ -319,7 +322,7 @@ fn members_work_in_logical_messages_and_as_avro() {
 #[apply(test)]
 #[before_release]
 fn an_event_beyond_the_limits_is_skipped_under_its_id_and_its_row_is_kept() {
-    let mut env = with_tables("CREATE TABLE events (n integer, body jsonb)");
+    let mut env = with_tables("CREATE TABLE events (n integer PRIMARY KEY, body jsonb)");
     env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'm'\nkey = 'n'\npayload = 'n'\nheaders = []
          members.m = {{ column = 'body', path = ['e', 'id'] }}",

@@ -74,7 +74,7 @@ impl Outbox {
         let (url, name) = (&self.url, &self.slots[slot]);
         let (brokers, has_filter) = (self.broker.bootstrap_servers(), self.filter != Filter::None);
         format!(
-            "postgres = {{ url = '{url}', slot = '{name}', publication = '{name}', row_filter = {has_filter}, connect_timeout_ms = 30000 }}
+            "postgres = {{ url = '{url}', slot = '{name}', publication = '{name}', row_filter = {has_filter}, updates = false, connect_timeout_ms = 30000 }}
              kafka.brokers = '{brokers}'
              witness.kind = 'none'
              prune = {{ retention = '{RETENTION_HOURS}h', verify = {compares} }}

@@ -10,7 +10,7 @@ use crate::support::{eventually, servers};
 
 const COLUMNS: &str = "CREATE TABLE outbox_event (
     event_id uuid DEFAULT gen_random_uuid(), order_id bigint, revision bigint, event_type text, payload jsonb,
-    at timestamptz DEFAULT now(), day date DEFAULT current_date)";
+    at timestamptz DEFAULT now(), day date DEFAULT current_date, PRIMARY KEY (event_id, order_id, at, day))";
 const BY_KEY: &str = "PARTITION BY RANGE (order_id);
     CREATE TABLE one PARTITION OF outbox_event FOR VALUES FROM (1) TO (2);
     CREATE TABLE two PARTITION OF outbox_event FOR VALUES FROM (2) TO (3);

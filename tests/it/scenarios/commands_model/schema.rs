@@ -170,6 +170,7 @@ impl Schema {
     ) -> String {
         let text_if = |wanted, text| if self.has(wanted) { text } else { "" };
         let row_filter = self.has(Trait::RowFilter);
+        let updates = text_if(Trait::RowFilter, ", updates = false");
         let automatic = self.has(Trait::AutomaticRecovery);
         let verify = text_if(Trait::ContinuousVerification, "verify.interval = '1s'");
         let prune = text_if(Trait::WorkerPrunes, "prune.retention = '1s'");
@@ -192,7 +193,7 @@ impl Schema {
             )
         };
         let mut text = format!(
-            "postgres = {{ url = '{url}', slot = '{name}', publication = '{name}', row_filter = {row_filter} }}
+            "postgres = {{ url = '{url}', slot = '{name}', publication = '{name}', row_filter = {row_filter}{updates} }}
              kafka.brokers = '{brokers}'
              kafka.properties.'compression.type' = 'none'
              {sender}

@@ -55,7 +55,7 @@ fn after_init_by_a_superuser_each_command_shows_the_owner_how_to_take_over() {
 
     // The publication keeps its owner until a table is added.
     env.sql(&format!(
-        "CREATE TABLE second (LIKE outbox_event); ALTER TABLE second OWNER TO {owner}"
+        "CREATE TABLE second (LIKE outbox_event INCLUDING ALL); ALTER TABLE second OWNER TO {owner}"
     ));
     let entry = |table| {
         format!(

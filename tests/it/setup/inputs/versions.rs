@@ -13,7 +13,7 @@ fn all_tables_but_one() -> TestEnv {
     let tables = format!("{OUTBOX}; CREATE TABLE other (id int)");
     let mut env = TestEnv::with(server, shared_kafka(), &tables, &[]);
     env.sql(&format!(
-        "CREATE PUBLICATION {} FOR ALL TABLES EXCEPT (TABLE other) WITH (publish = 'insert')",
+        "CREATE PUBLICATION {} FOR ALL TABLES EXCEPT (TABLE other) WITH (publish = 'insert, update')",
         env.publication
     ));
     env

@@ -196,7 +196,7 @@ fn rows_are_not_missing_after_an_accepted_change_of_cluster() {
 /// Sets up an outbox whose values are all spelled otherwise than stricter types would spell them.
 fn loosely_typed(env: &mut TestEnv) {
     env.sql(
-        "CREATE TABLE loose (n serial, id varchar(40) DEFAULT upper(gen_random_uuid()::text), key text, payload text,
+        "CREATE TABLE loose (n serial PRIMARY KEY, id varchar(40) DEFAULT upper(gen_random_uuid()::text), key text, payload text,
                              amount numeric DEFAULT 1.5, at timestamp DEFAULT '2020-01-01 00:00:00.123456')",
     );
     env.configure(set().outbox(format!(
@@ -358,7 +358,7 @@ fn expired_events_of_a_replaced_table_are_not_missing_with_a_publication_of_all_
     env.topic.set("retention.ms", "86400000");
     let publication = env.publication.clone();
     env.sql(&format!(
-        "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish = 'insert')"
+        "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish = 'insert, update')"
     ));
     env.init();
     let mut worker = env.start_streaming();
