@@ -6,8 +6,8 @@ x-tailer: &tailer
   image: outbox-tailer
   volumes:
     - ./outbox-tailer.toml:/etc/outbox-tailer.toml:ro
+    - /tmp # for large transactions and comparisons; a tmpfs would count against the memory limit
   read_only: true
-  tmpfs: [/tmp] # for large comparisons with Kafka
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 

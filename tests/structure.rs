@@ -163,7 +163,6 @@ fn the_signed_age_is_used_only_for_recent_transaction_ids() {
         ("src/setup/publication.rs", 1),
         ("src/worker/publication.rs", 1),
         // These test whether an id is between two recent ones, which no negative age is.
-        ("src/outbox/read_back.rs", 4),
         ("src/verification/pass.rs", 3),
     ];
     // The command line and `status` have no such SQL, but a function of that name for times.

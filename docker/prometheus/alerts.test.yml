@@ -219,27 +219,10 @@ tests:
               runbook: docs/operations.md#outboxtailerlostcommits
       - { alertname: OutboxTailerLostCommits, eval_time: 140m }
 
-  - name: a column that changes before the commit is reported until its worker restarts
-    interval: 1m
-    input_series:
-      - { series: 'outbox_tailer_columns_changed_before_commit{job="outbox-tailer", instance="active"}', values: "0+0x9 1+0x9 0+0x9" }
-      - { series: 'outbox_tailer_columns_changed_before_commit{job="outbox-tailer", instance="standby"}', values: "0+0x29" }
-    alert_rule_test:
-      - { alertname: OutboxTailerChangedBeforeCommit, eval_time: 5m }
-      - alertname: OutboxTailerChangedBeforeCommit
-        eval_time: 15m
-        exp_alerts:
-          - exp_labels: { severity: warning, job: outbox-tailer }
-            exp_annotations:
-              summary: The application updates a row before its INSERT commits, so records lack the final values
-              runbook: docs/operations.md#outboxtailerchangedbeforecommit
-      - { alertname: OutboxTailerChangedBeforeCommit, eval_time: 25m }
-
-  - name: a table without a replica identity pages, and a late update warns
+  - name: a table without a replica identity pages
     interval: 1m
     input_series:
       - { series: 'outbox_tailer_tables_without_replica_identity{job="outbox-tailer", instance="active"}', values: "0+0x9 1+0x9" }
-      - { series: 'outbox_tailer_hazards_total{job="outbox-tailer", instance="active", kind="late_update"}', values: "0+0x9 1+0x9" }
     alert_rule_test:
       - { alertname: OutboxTailerUpdatesFail, eval_time: 5m }
       - alertname: OutboxTailerUpdatesFail
@@ -249,13 +232,6 @@ tests:
             exp_annotations:
               summary: A published table has no usable replica identity, so the application's UPDATE statements on it fail
               runbook: docs/operations.md#outboxtailerupdatesfail
-      - alertname: OutboxTailerChangedBeforeCommit
-        eval_time: 15m
-        exp_alerts:
-          - exp_labels: { severity: warning, job: outbox-tailer }
-            exp_annotations:
-              summary: The application updates a row before its INSERT commits, so records lack the final values
-              runbook: docs/operations.md#outboxtailerchangedbeforecommit
 
   - name: less than an hour is left
     interval: 1m

@@ -14,7 +14,7 @@ use crate::wire::{self, OUTBOX_OID};
 const SOON: Duration = Duration::from_secs(1);
 const LATE: Duration = Duration::from_secs(5);
 
-fn bounds() -> SessionLimits {
+pub fn bounds() -> SessionLimits {
     SessionLimits {
         window_events: 10,
         window_bytes: 1000,
@@ -44,7 +44,7 @@ fn stopped_mid_transaction() -> SessionState {
 
 fn feed(line: &mut SessionState, message: &[u8]) {
     assert!(
-        line.read(Lsn::from(1000), message, Duration::ZERO)
+        line.read(Lsn::from(1000), message, None, Duration::ZERO)
             .unwrap()
             .is_none()
     );
@@ -52,7 +52,9 @@ fn feed(line: &mut SessionState, message: &[u8]) {
 
 fn publish(line: &mut SessionState, id: &str) {
     let insert = wire::insert(OUTBOX_OID, &[Some(id), Some("k"), Some("{}")]);
-    let output = line.read(Lsn::from(1000), &insert, Duration::ZERO).unwrap();
+    let output = line
+        .read(Lsn::from(1000), &insert, None, Duration::ZERO)
+        .unwrap();
     let Some(Outcome::Publish { seq, .. }) = output else {
         panic!("{output:?}")
     };
@@ -83,7 +85,7 @@ fn a_stop_does_not_wait_long_for_the_end_of_a_transaction() {
 fn a_refusal_after_a_failed_delivery_does_not_wait_for_acknowledgements() {
     let mut line = stopped_mid_transaction();
     let insert = wire::insert(OUTBOX_OID, &[Some("2"), Some("k"), Some("{}")]);
-    let output = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+    let output = line.read(Lsn::from(1000), &insert, None, SOON).unwrap();
     let Some(Outcome::Publish { seq, .. }) = output else {
         panic!("{output:?}")
     };
@@ -104,7 +106,7 @@ fn the_first_record_of_a_partition_blocks_only_that_partition() {
     let sent = |line: &mut SessionState, key: &str| {
         assert!(line.has_room(SOON), "key {key}");
         let insert = wire::insert(OUTBOX_OID, &[Some("1"), Some(key), Some("{}")]);
-        let output = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+        let output = line.read(Lsn::from(1000), &insert, None, SOON).unwrap();
         match output {
             Some(Outcome::Publish { seq, record }) => Some((seq, record.partition)),
             Some(Outcome::Blocked { .. }) => None,
@@ -148,7 +150,7 @@ fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
         let partition = partition(key.as_bytes(), 3);
         if firsts.iter().all(|(_, taken, _)| *taken != partition) {
             let insert = wire::insert(OUTBOX_OID, &[Some("1"), Some(&key), Some("{}")]);
-            let output = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+            let output = line.read(Lsn::from(1000), &insert, None, SOON).unwrap();
             let Some(Outcome::Publish { seq, .. }) = output else {
                 panic!("{output:?}")
             };
@@ -158,7 +160,7 @@ fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
     assert_eq!(firsts.len(), 3);
     line.report(Report::Acked(firsts[0].0), SOON).unwrap();
     let insert = wire::insert(OUTBOX_OID, &[Some("2"), Some(&firsts[2].2), Some("{}")]);
-    let outcome = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+    let outcome = line.read(Lsn::from(1000), &insert, None, SOON).unwrap();
     assert!(
         matches!(outcome, Some(Outcome::Blocked { .. })),
         "this partition's first record is still unacknowledged"

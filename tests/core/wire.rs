@@ -57,21 +57,34 @@ pub fn insert(oid: u32, values: &[Option<&str>]) -> Vec<u8> {
     bytes
 }
 
+/// Returns the offset of the replica identity in a Relation message that has the default one.
+fn identity_at(relation: &[u8]) -> usize {
+    6 + relation[5..]
+        .windows(2)
+        .position(|it| it == b"\0d")
+        .unwrap()
+}
+
 /// Makes the first column of a Relation message the table's primary key.
 #[allow(dead_code)] // not every test program needs it
 pub fn with_key(mut relation: Vec<u8>) -> Vec<u8> {
-    let identity = 6 + relation[5..]
-        .windows(2)
-        .position(|it| it == b"\0d")
-        .unwrap();
+    let identity = identity_at(&relation);
     relation[identity + 3] = 1;
+    relation
+}
+
+/// Gives the table of a Relation message `REPLICA IDENTITY FULL`.
+#[allow(dead_code)] // not every test program needs it
+pub fn with_full_identity(mut relation: Vec<u8>) -> Vec<u8> {
+    let identity = identity_at(&relation);
+    relation[identity] = b'f';
     relation
 }
 
 /// Stands for a TOASTed value that an update keeps.
 pub const UNCHANGED: &str = "(unchanged)";
 
-/// Encodes an Update message. It has the `old` key only if that has changed.
+/// Encodes an Update message. It has the `old` key if that has changed, or the whole old row with FULL.
 #[allow(dead_code)] // not every test program needs it
 pub fn update(oid: u32, old: Option<&[Option<&str>]>, new: &[Option<&str>]) -> Vec<u8> {
     let mut bytes = [&b"U"[..], &oid.to_be_bytes()].concat();

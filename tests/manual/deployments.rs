@@ -196,6 +196,13 @@ fn the_unit_and_the_image_use_one_malloc_arena() {
     assert!(read("docker/Dockerfile").contains(&format!("\nENV {setting}\n")));
 }
 
+/// `/tmp` can be a tmpfs, whose files count against `MemoryMax`.
+#[test]
+fn the_unit_keeps_temporary_files_on_a_disk() {
+    assert!(unit().contains(&("Environment".into(), "TMPDIR=/var/tmp".into())));
+    assert!(unit().contains(&("PrivateTmp".into(), "yes".into())));
+}
+
 #[test]
 fn the_unit_runs_the_program_and_gives_it_time_to_stop() {
     let unit = unit();

@@ -109,8 +109,6 @@ pub struct Service {
     #[serde(default)]
     pub read_only: bool,
     #[serde(default)]
-    pub tmpfs: Vec<String>,
-    #[serde(default)]
     pub cap_drop: Vec<String>,
     #[serde(default)]
     pub security_opt: Vec<String>,
@@ -173,7 +171,9 @@ pub struct Mount {
 impl Service {
     pub fn mounts(&self) -> Vec<Mount> {
         let mount = |text: &String| {
-            let mut parts = text.split(':').map(str::to_owned);
+            // An anonymous volume has only a target.
+            let source = (!text.contains(':')).then(String::new);
+            let mut parts = source.into_iter().chain(text.split(':').map(str::to_owned));
             let mut next = || parts.next().unwrap_or_default();
             Mount {
                 source: next(),

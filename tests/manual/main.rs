@@ -106,7 +106,7 @@ fn compose_build_contexts_and_mounts_exist() {
                     mount.source
                 );
                 assert_eq!(mount.mode, "ro", "{name}: {}", mount.source);
-            } else {
+            } else if !mount.source.is_empty() {
                 assert!(
                     compose.volumes.contains_key(&mount.source),
                     "{name}: volume {}",
@@ -323,7 +323,8 @@ fn the_worker_runs_unprivileged() {
         let service = &compose.services[name];
         assert!(service.user.is_none(), "{name}: the image's user");
         assert!(service.read_only, "{name}: read_only");
-        assert_eq!(service.tmpfs, ["/tmp"], "{name}: tmpfs");
+        let has_volume = service.mounts().iter().any(|it| it.target == "/tmp");
+        assert!(has_volume, "{name}: /tmp");
         assert_eq!(service.cap_drop, ["ALL"], "{name}: cap_drop");
         assert_eq!(
             service.security_opt,

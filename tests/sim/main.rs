@@ -4,6 +4,7 @@
 //! - [`server`]: PostgreSQL with its slot, walsender and position row.
 //! - [`streaming`]: subtransactions, updates, logical decoding messages, and a walsender that
 //!   streams open transactions.
+//! - [`disk`]: the temporary file of a large transaction.
 //! - [`broker`]: partitions, idempotent producers and delivery reports.
 //! - [`transactions`]: Kafka transactions, which only the `exactly_once` histories use.
 //! - [`worker`]: a process that follows the real `Startup` and `SessionState`.
@@ -21,6 +22,7 @@
 //! ```
 
 mod broker;
+mod disk;
 mod quarantine;
 mod recovery;
 mod repeats;
@@ -192,6 +194,7 @@ fn every_history_with_messages_satisfies_the_invariants() {
 }
 
 /// The application updates its rows before they commit, in streamed transactions and savepoints too.
+/// Its table can have `REPLICA IDENTITY FULL`, and the rows can exceed the memory and the disk.
 #[test]
 fn every_history_with_updates_satisfies_the_invariants() {
     for exactly_once in [false, true] {

@@ -616,10 +616,15 @@ pub fn insert_message(event: Option<Event>) -> Vec<u8> {
 }
 
 /// Encodes an update that keeps the payload, which is TOASTed unless it is NULL.
-pub fn update_message(old: Event, new: Event) -> Vec<u8> {
-    let (old_id, id, key) = (old.id.to_string(), new.id.to_string(), new.key.to_string());
-    let old_key = [Some(&*old_id), None, None];
+pub fn update_message(old: Event, new: Event, has_full_identity: bool) -> Vec<u8> {
+    let [old_id, id] = [old.id, new.id].map(|id| id.to_string());
+    let [old_key, key] = [old.key, new.key].map(|key| key.to_string());
+    let old_payload = (old.bytes > 0).then(|| "x".repeat(old.bytes.into()));
+    let identity = match has_full_identity {
+        true => Some([Some(&*old_id), Some(&*old_key), old_payload.as_deref()]),
+        false => (old.id != new.id).then_some([Some(&*old_id), None, None]),
+    };
     let payload = (new.bytes > 0).then_some(wire::UNCHANGED);
-    let old_key = (old.id != new.id).then_some(&old_key[..]);
-    wire::update(OUTBOX_OID, old_key, &[Some(&id), Some(&key), payload])
+    let identity = identity.as_ref().map(|values| &values[..]);
+    wire::update(OUTBOX_OID, identity, &[Some(&id), Some(&key), payload])
 }

@@ -48,6 +48,8 @@ pub struct Wal {
     rolled_back: BTreeSet<u32>,
     /// Selects the events that are logical decoding messages, if there are any.
     pub is_message: Option<fn(&Event) -> bool>,
+    /// Whether the outbox has `REPLICA IDENTITY FULL`, and not its primary key.
+    pub has_full_identity: bool,
 }
 
 impl Wal {
@@ -57,6 +59,7 @@ impl Wal {
             next_xid: u32::MAX - 20, // so that the ids wrap around
             rolled_back: BTreeSet::new(),
             is_message: None,
+            has_full_identity: false,
         }
     }
 
@@ -77,7 +80,7 @@ impl Wal {
     fn encode(&self, lsn: u64, change: Change) -> Vec<u8> {
         let event = match change {
             Change::Insert(event) => event,
-            Change::Update { old, new } => return update_message(old, new),
+            Change::Update { old, new } => return update_message(old, new, self.has_full_identity),
         };
         let (prefix, content) = match (self.is_message, event) {
             (Some(is_message), Some(event @ Event { id, key, bytes })) if is_message(&event) => {
@@ -100,6 +103,13 @@ impl Wal {
             content: content.as_bytes(),
         };
         message.encode()
+    }
+
+    fn descriptions(&self) -> [Vec<u8>; 2] {
+        match descriptions() {
+            [outbox, other] if self.has_full_identity => [wire::with_full_identity(outbox), other],
+            plain => plain,
+        }
     }
 
     pub fn is_rolled_back(&self, subxid: u32) -> bool {
@@ -216,7 +226,7 @@ impl Decoder {
         };
         let mut messages = vec![message(*first, begin.encode())];
         if !std::mem::replace(&mut self.is_described, true) {
-            messages.extend(descriptions().map(|bytes| message(*first, bytes)));
+            messages.extend(wal.descriptions().map(|bytes| message(*first, bytes)));
         }
         let encode = |(lsn, _, change): &(u64, u32, _)| message(*lsn, wal.encode(*lsn, *change));
         messages.extend(open.rows.iter().map(encode));
@@ -241,7 +251,7 @@ impl Reordered {
             }
             let change = |bytes: Vec<u8>| message(lsn, with_xid(&bytes, subxid));
             if !std::mem::replace(&mut self.is_described, true) {
-                messages.extend(descriptions().map(change));
+                messages.extend(wal.descriptions().map(change));
             }
             messages.push(change(plain));
         }

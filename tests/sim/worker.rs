@@ -15,18 +15,19 @@ use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::record::{Limits, Record, TopicMetadata};
 use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::session_state::{
-    Advance, DeliveryError, DeliveryFault, Report, SessionAction, SessionLimits, SessionState,
+    Advance, DeliveryError, DeliveryFault, Due, Report, SessionAction, SessionLimits, SessionState,
     StatusUpdate,
 };
 use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
 use outbox_tailer::core::start_check::{Checkpoint, Server, StartError};
 use outbox_tailer::core::startup::{Claim, Startup, Step};
-use outbox_tailer::core::streaming::{Replay, StreamMode, StreamedTransactions};
+use outbox_tailer::core::streaming::{StreamMode, StreamedTransactions};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::updates::{Released, WaitingOptions, WaitingRows};
+use outbox_tailer::core::updates::{Released, UpdateError, WaitingOptions, WaitingRows};
 use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, UnpublishableEvent};
 
 use crate::broker::PARTITIONS;
+use crate::disk::Disk;
 use crate::quarantine::{DEAD_LETTER_TOPIC, ParkedRetry};
 use crate::repeats::Repeats;
 use crate::server::{Event, Message, Row, walsender};
@@ -92,6 +93,10 @@ pub struct Session {
     fallback: Fallback,
     /// The subtransactions whose status the session has asked for.
     unverified: Option<Vec<u32>>,
+    /// The end of the WAL when the session asked to check the publication, until it has the answer.
+    publication_check: Option<u64>,
+    /// The original of the last message from `next_message`, if that is an updated row.
+    inserted: Option<Vec<u8>>,
     /// The reason to report when the session ends.
     why: Option<End>,
     /// A rejected event that the next session must quarantine.
@@ -511,7 +516,7 @@ impl Start {
         if env.settings.has_updates {
             let options = WaitingOptions {
                 buffer_bytes: env.rng.choice([64, 500, 1 << 20]).unwrap(),
-                file: Box::new(Disk::new(env.faulty(4).then(|| env.rng.u64(..4000)))),
+                file: Box::new(Disk::new(env.faulty(40).then(|| env.rng.u64(..1000)))),
                 ..WaitingOptions::default()
             };
             line.rows = WaitingRows::new([crate::wire::OUTBOX_OID], options);
@@ -536,6 +541,8 @@ impl Start {
             buffer: VecDeque::new(),
             fallback: self.fallback,
             unverified: None,
+            publication_check: None,
+            inserted: None,
             why: None,
             began: env.now,
             ticked: env.now,
@@ -570,6 +577,7 @@ enum Ready {
     Fill,
     SqlGone,
     Verified,
+    PublicationChecked,
 }
 
 impl Session {
@@ -673,6 +681,10 @@ impl Session {
                 self.state.reset_silence(now);
             }
             Ready::SqlGone => return Some(End::Failed("the SQL session has ended".to_owned())),
+            Ready::PublicationChecked => {
+                self.state
+                    .publication_checked(self.publication_check.take()?.into());
+            }
             Ready::Verified => {
                 let wal = env.servers[env.connections[self.connection].server]
                     .wal
@@ -719,16 +731,27 @@ impl Session {
     /// Returns the next message for the relay: from a streamed transaction that has committed, or
     /// else from the server. Returns `None` if there is none, or if the session may read no more.
     fn next_message(&mut self, env: &mut Env) -> Result<Option<Message>, RelayError> {
-        while self.state.streams.is_readable() {
-            match self.state.replay() {
-                Some(Replay::Message(lsn, bytes)) => {
+        while self.state.is_readable() {
+            match self.state.replay()? {
+                Some(Due::Released(Released::Message {
+                    lsn,
+                    bytes,
+                    inserted,
+                })) => {
+                    self.inserted = inserted;
                     return Ok(Some(Message::Wal {
                         lsn: lsn.into(),
                         bytes,
                     }));
                 }
-                Some(Replay::Ignored(changes)) => self.state.relay.ignore(changes)?,
-                Some(Replay::Verify(xids)) => self.unverified = Some(xids),
+                Some(Due::Released(Released::Ignored(changes))) => {
+                    self.state.relay.ignore(changes)?
+                }
+                Some(Due::Verify(xids)) => self.unverified = Some(xids),
+                Some(Due::PublicationCheck) => {
+                    let server = &env.servers[env.connections[self.connection].server];
+                    self.publication_check = Some(server.end);
+                }
                 None => match self.buffer.pop_front() {
                     Some(Message::Wal { lsn, bytes }) if self.state.hold(lsn.into(), &bytes)? => {
                         env.stream_commits += u64::from(bytes[0] == b'c');
@@ -785,6 +808,10 @@ impl Session {
                 env.servers[at].incarnation != self.incarnation,
             ),
             (
+                Ready::PublicationChecked,
+                self.publication_check.is_some() && env.servers[at].incarnation == self.incarnation,
+            ),
+            (
                 Ready::Verified,
                 self.unverified.is_some() && env.servers[at].incarnation == self.incarnation,
             ),
@@ -808,7 +835,9 @@ impl Session {
                     Ok(None) => return,
                     Ok(Some(Message::Wal { lsn, bytes })) => {
                         message = bytes;
-                        self.state.read(Lsn::from(lsn), &message, now)
+                        let inserted = self.inserted.take();
+                        self.state
+                            .read(Lsn::from(lsn), &message, inserted.as_deref(), now)
                     }
                     Ok(Some(Message::Keepalive {
                         wal_end,
@@ -860,6 +889,11 @@ impl Session {
                 Err(unmet @ RelayError::Unmet(_)) => {
                     self.why = Some(End::Refused(StartError::Identity(unmet.to_string())));
                     self.state.end(now, false);
+                    return;
+                }
+                Err(RelayError::Update(UpdateError::Spill(full))) => {
+                    self.why.get_or_insert(End::Failed(full.to_string()));
+                    self.state.end(now, true);
                     return;
                 }
                 other => panic!("{other:?}"),

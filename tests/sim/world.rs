@@ -932,6 +932,7 @@ impl World {
         self.enable_streaming();
         let env = &mut self.env;
         env.settings.has_updates = true;
+        env.servers[0].wal.as_mut().unwrap().has_full_identity = env.rng.bool();
         env.settings
             .streaming_bytes
             .take_if(|_| env.rng.u8(..4) == 0);

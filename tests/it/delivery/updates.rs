@@ -5,17 +5,19 @@ use std::sync::Arc;
 
 use crate::support::eventually;
 use crate::support::findings::{finding, fix_of};
-use crate::support::monitoring::{assert_incomplete, scrape, wait_for_metric};
+use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, no_conda, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::unpublishable::wait_for_parked;
+use crate::support::worker::Worker;
 
 const COLUMNS: &str =
     "id text NOT NULL, aggregateid text DEFAULT 'k', type text, payload text, sent bool";
 /// A value that is stored out of line, because it does not compress.
 const TOASTED: &str = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 300) n)";
+const AUTOMATIC: &str = "[recover]\nautomatic = true";
 
 fn outbox(env: &TestEnv, table: &str) -> String {
     let topic = &env.topic.name;
@@ -70,7 +72,7 @@ fn records(env: &TestEnv, count: usize) -> Vec<String> {
     records
 }
 
-fn check_committed_rows(postgres: Arc<Postgres>, kafka: &str) {
+fn check_committed_rows(postgres: Arc<Postgres>, kafka: &str, identity: &str) {
     let mut env = with_tables(
         postgres,
         "CREATE TABLE outbox ($COLUMNS, PRIMARY KEY (id)) PARTITION BY RANGE (id);
@@ -79,6 +81,9 @@ fn check_committed_rows(postgres: Arc<Postgres>, kafka: &str) {
          ALTER TABLE outbox ATTACH PARTITION second_part DEFAULT;
          CREATE TABLE ledger (note text)",
     );
+    for table in ["outbox", "first_part", "second_part"] {
+        env.sql(&format!("ALTER TABLE {table} REPLICA IDENTITY {identity}"));
+    }
     env.configure(set().kafka(kafka));
     env.sql(&format!(
         "ALTER DATABASE {} SET logical_decoding_work_mem = '64kB'",
@@ -121,14 +126,21 @@ fn check_committed_rows(postgres: Arc<Postgres>, kafka: &str) {
 
 #[apply(test)]
 fn a_row_is_published_as_its_transaction_has_committed_it() {
-    check_committed_rows(servers::shared_postgres(), "");
+    check_committed_rows(servers::shared_postgres(), "", "DEFAULT");
+}
+
+#[apply(test)]
+fn updates_are_applied_under_a_full_replica_identity() {
+    check_committed_rows(servers::shared_postgres(), "", "FULL");
 }
 
 #[apply(test)]
 #[unless(no_conda)]
 fn updates_are_applied_on_postgres_14_and_with_exactly_once() {
     let postgres = Arc::new(Postgres::start_version("14", &[]));
-    check_committed_rows(postgres, "delivery = 'exactly_once'");
+    for identity in ["DEFAULT", "FULL"] {
+        check_committed_rows(Arc::clone(&postgres), "delivery = 'exactly_once'", identity);
+    }
 }
 
 #[apply(test)]
@@ -190,26 +202,26 @@ fn a_recovery_finds_the_rows_of_the_old_slot_by_their_committed_values() {
 }
 
 #[apply(test)]
-fn an_update_beyond_the_limit_is_counted_and_reported() {
+fn a_large_transaction_waits_for_room_on_disk_and_gets_every_update() {
     let mut env = with_key();
-    env.configure(set().worker("update_buffer_bytes = 5000"));
+    env.configure(set().worker("update_buffer_bytes = 5000\nreconnect_max_ms = 500"));
     env.init();
-    let mut worker = env.start_streaming();
+    let folder = env.config.with_file_name("temporary");
+    let mut worker = Worker::start_in(&[("TMPDIR", folder.to_str().unwrap())], &env.config, &[]);
+    write(&mut env, "0");
     env.sql(
-        "INSERT INTO outbox (id, payload) SELECT n, 'inserted' FROM generate_series(100, 199) n;
-         UPDATE outbox SET payload = 'committed' WHERE id IN ('100', '199')",
+        "INSERT INTO outbox (id, payload) SELECT n, 'inserted' FROM generate_series(1000, 2999) n;
+         UPDATE outbox SET payload = 'committed'",
     );
-    let records = records(&env, 100);
-    assert_eq!(
-        [&records[0], &records[99]],
-        ["100 k inserted", "199 k committed"]
-    );
-    worker.wait_for_log("worker.update_buffer_bytes");
-    assert_eq!(
-        scrape(&mut worker)["hazards_total{kind=\"late_update\"}"],
-        1.0
-    );
-    assert_incomplete(&env, "came too late");
+    worker.wait_for_log("could not keep a large transaction in a temporary file");
+    eventually("status says why", || {
+        env.run(&["status"]).stdout.contains("TMPDIR").then_some(())
+    });
+    assert_eq!(records(&env, 1), ["0 k committed"]);
+
+    std::fs::create_dir(&folder).unwrap();
+    let ids = [0].into_iter().chain(1000..3000);
+    assert!(records(&env, 2001) == Vec::from_iter(ids.map(|id| format!("{id} k committed"))));
     worker.stop();
 }
 
@@ -221,6 +233,7 @@ fn init_switches_the_updates_of_a_running_stream_without_a_halt() {
     let note = finding(&env, "run", "updates_off").unwrap();
     assert!(fix_of(&note).contains("postgres.updates = true"), "{note}");
     env.configure(set().postgres(""));
+    assert!(finding(&env, "run", "updates_missing").is_some());
     let mut worker = env.start_streaming();
     write(&mut env, "a");
     assert_eq!(records(&env, 1), ["a k inserted"]);
@@ -232,7 +245,7 @@ fn init_switches_the_updates_of_a_running_stream_without_a_halt() {
     );
     assert!(!has_updates(&mut env));
     assert!(env.run_ok(&["init"]).stdout.contains("turned updates on"));
-    assert!(finding(&env, "run", "updates_off").is_none());
+    assert!(finding(&env, "run", "updates_missing").is_none());
     write(&mut env, "b");
     assert_eq!(records(&env, 2)[1], "b k committed");
     env.wait_confirmed();
@@ -246,53 +259,136 @@ fn init_switches_the_updates_of_a_running_stream_without_a_halt() {
     worker.stop();
 }
 
-/// Each case has an outbox on which published updates would or could make an UPDATE fail.
+/// Checks that a command refuses for this reason, and prints the other way to continue.
+#[track_caller]
+fn assert_refuses(env: &mut TestEnv, command: &[&str], why: &str) {
+    env.assert_usage_error(command, &[why, "postgres.updates = false"]);
+}
+
+/// Each case has an outbox on which published updates could make an UPDATE fail, or would not identify
+/// its row.
 fn check_unsuitable_tables(postgres: &Arc<Postgres>) {
+    let partitioned = "CREATE TABLE second ($COLUMNS, PRIMARY KEY (id)) PARTITION BY LIST (id)";
+    let with_part = format!("{partitioned}; CREATE TABLE part PARTITION OF second DEFAULT");
+    let generated = "$COLUMNS, n int GENERATED ALWAYS AS (length(id)) STORED";
     let cases = [
-        ("CREATE TABLE $T ($COLUMNS)", "primary key"),
-        ("CREATE TABLE $T ($COLUMNS, PRIMARY KEY (id) DEFERRABLE)", "deferrable"),
+        ("CREATE TABLE second ($COLUMNS)", "primary key"),
         (
-            "CREATE TABLE $T ($COLUMNS, n int GENERATED ALWAYS AS (length(id)) STORED, PRIMARY KEY (id, n))",
+            "CREATE TABLE second ($COLUMNS, PRIMARY KEY (id) DEFERRABLE)",
+            "deferrable",
+        ),
+        (
+            &format!("CREATE TABLE second ({generated}, PRIMARY KEY (id, n))"),
             "generated",
         ),
         (
-            "CREATE TABLE $T ($COLUMNS, PRIMARY KEY (id)) PARTITION BY LIST (id);
-             CREATE TABLE $T_part PARTITION OF $T DEFAULT; ALTER TABLE $T_part REPLICA IDENTITY NOTHING",
-            "default replica identity",
+            &format!("CREATE TABLE second ({generated}); ALTER TABLE second REPLICA IDENTITY FULL"),
+            "FULL and a generated column",
+        ),
+        (
+            &format!("{with_part}; ALTER TABLE part REPLICA IDENTITY NOTHING"),
+            "part REPLICA IDENTITY DEFAULT",
+        ),
+        (
+            &format!("{with_part}; ALTER TABLE second REPLICA IDENTITY FULL"),
+            "part REPLICA IDENTITY FULL",
+        ),
+        (
+            &format!(
+                "{partitioned}; CREATE TABLE part ($COLUMNS, UNIQUE (id)); ALTER TABLE second ATTACH PARTITION part DEFAULT"
+            ),
+            "part REPLICA IDENTITY USING INDEX part_id_key",
         ),
     ];
     for (table, why) in cases {
-        let suitable = "CREATE TABLE outbox ($COLUMNS, PRIMARY KEY (id))";
-        let tables = format!("{suitable}; {}", table.replace("$T", "second"));
+        let tables = format!("CREATE TABLE outbox ($COLUMNS, PRIMARY KEY (id)); {table}");
         let mut env = with_tables(Arc::clone(postgres), &tables);
+        let update = "DELETE FROM second; INSERT INTO second (id) VALUES ('a'); UPDATE second SET sent = true";
         env.run_ok(&["init"]);
-        assert!(has_updates(&mut env));
         env.configure(set().outbox(outbox(&env, "outbox") + &outbox(&env, "second")));
+        for init in [
+            &["init"][..],
+            &["init", "--dry-run"],
+            &["init", "--start-over", "--from-now"],
+        ] {
+            assert_refuses(&mut env, init, why);
+        }
+        assert!(has_updates(&mut env));
+
+        env.configure(set().postgres("accept_partitions_on_14 = true\nupdates = false"));
         let plan = env.run_ok(&["init", "--dry-run"]).stdout;
         let (transaction, _) = plan.split_once("COMMIT").unwrap();
         assert!(transaction.contains("(publish = 'insert')"), "{plan}");
-        // The table first joins a publication with updates, and then a new one.
-        for init in [&["init"][..], &["init", "--start-over", "--from-now"]] {
-            let output = env.run_ok(init);
-            assert!(output.stdout.contains(why), "{output:#?}");
-            env.sql("DELETE FROM second; INSERT INTO second (id) VALUES ('a'); UPDATE second SET sent = true");
-            let note = finding(&env, "run", "updates_off").unwrap().to_string();
-            assert!(note.contains(why) && !note.contains("FULL"), "{note}");
-            env.sql(&format!("DROP PUBLICATION {}", env.publication));
-        }
+        env.run_ok(&["init"]);
+        env.sql(update);
+
+        // It is now an existing stream without updates.
+        env.configure(set().postgres("accept_partitions_on_14 = true"));
+        assert!(env.run_ok(&["init"]).stdout.contains(why));
+        let warning = finding(&env, "run", "updates_missing").unwrap();
+        assert!(
+            fix_of(&warning).contains("postgres.updates = false"),
+            "{warning}"
+        );
+        env.sql(update);
         env.drop_slot();
     }
 }
 
 #[apply(test)]
-fn updates_are_off_for_a_table_whose_update_statements_could_fail() {
+fn only_the_setting_admits_a_table_that_cannot_have_updates() {
     check_unsuitable_tables(&servers::shared_postgres());
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_conda)]
-fn updates_are_off_for_such_a_table_on_postgres_14() {
+fn only_the_setting_admits_such_a_table_on_postgres_14() {
     check_unsuitable_tables(&Arc::new(Postgres::start_version("14", &[])));
+}
+
+#[apply(test)]
+fn no_stream_begins_on_a_table_without_a_key() {
+    let table = "CREATE TABLE outbox ($COLUMNS, published_at timestamptz)";
+    let mut env = with_tables(servers::shared_postgres(), table);
+    for command in [
+        &["init"][..],
+        &["cutover", "--no-flag"],
+        &["cutover", "--after-id", "1"],
+    ] {
+        assert_refuses(&mut env, command, "no primary key");
+    }
+    assert_eq!(
+        finding(&env, "init", "updates_missing").unwrap()["severity"],
+        "fault"
+    );
+    let compared = env.run(&["compare", "--json"]).json();
+    assert!(
+        compared["choices"].to_string().contains("no primary key"),
+        "{compared:#}"
+    );
+    let is_untouched = "SELECT to_regnamespace('outbox_tailer') IS NULL AND NOT EXISTS (SELECT FROM pg_publication)";
+    assert!(env.value::<bool>(is_untouched));
+}
+
+#[apply(test)]
+fn a_pattern_leaves_out_only_the_table_without_a_key() {
+    let tables =
+        "CREATE TABLE outbox ($COLUMNS, PRIMARY KEY (id)); CREATE TABLE outbox_2 ($COLUMNS)";
+    let mut env = with_tables(servers::shared_postgres(), tables);
+    env.configure(set().outbox(outbox(&env, "outbox*")));
+    for _first_and_later_setup in 0..2 {
+        let init = env.run(&["init"]);
+        assert!(
+            init.code == Some(2) && init.stderr.contains("outbox_2 has no primary key"),
+            "{init:#?}"
+        );
+        env.sql("UPDATE outbox_2 SET sent = true");
+    }
+    let mut worker = env.start_streaming();
+    write(&mut env, "a");
+    assert_eq!(records(&env, 1), ["a k committed"]);
+    worker.stop();
 }
 
 #[apply(test)]
@@ -303,42 +399,174 @@ fn a_publication_with_another_table_is_not_given_updates() {
          CREATE PUBLICATION {} FOR TABLE outbox, other WITH (publish = 'insert')",
         env.publication
     ));
-    env.init();
-    env.run_ok(&["init"]);
+    assert_refuses(&mut env, &["init"], "not limited to the outbox tables");
     env.sql("UPDATE other SET n = 2");
-    let note = finding(&env, "run", "updates_off").unwrap().to_string();
-    assert!(note.contains("not limited to the outbox tables"), "{note}");
 }
 
 #[apply(test)]
-fn a_dropped_key_is_reported_with_a_remedy_that_works() {
+fn a_stream_without_updates_recovers_by_itself_and_warns() {
+    let mut env = with_tables(servers::shared_postgres(), "CREATE TABLE outbox ($COLUMNS)");
+    env.configure(set().postgres("updates = false"));
+    env.init();
+    env.configure(set().postgres("").worker(AUTOMATIC));
+    env.drop_slot();
+    env.sql("INSERT INTO outbox (id, payload) VALUES ('a', 'inserted')");
+    let mut worker = env.start_streaming();
+    assert_eq!(records(&env, 1), ["a k inserted"]);
+    let status = env.run(&["status", "--json"]).json();
+    assert!(
+        status["problems"].to_string().contains("updates_missing"),
+        "{status:#}"
+    );
+    worker.stop();
+}
+
+/// Returns a stream whose worker has halted, because the operator has followed the advice for a dropped
+/// primary key. The slot has a row "1" without its update.
+fn halted_after_a_dropped_key() -> TestEnv {
     let mut env = with_key();
     env.init();
-    env.sql("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
-    let update = "UPDATE outbox SET sent = true";
-    assert!(env.connect().batch_execute(update).is_err());
     let mut worker = env.start_streaming();
+    write(&mut env, "0");
+    records(&env, 1);
+    env.sql("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
+    assert!(
+        env.connect()
+            .batch_execute("UPDATE outbox SET sent = true")
+            .is_err()
+    );
     wait_for_metric(&mut worker, "tables_without_replica_identity", |tables| {
         tables == 1.0
     });
-    let fix = fix_of(&finding(&env, "run", "replica_identity").unwrap());
-    assert!(
-        fix.contains("`outbox-tailer init`") && !fix.contains("FULL"),
-        "{fix}"
-    );
+    assert_refuses(&mut env, &["init"], "no primary key");
     let status = env.run(&["status", "--json"]).json();
-    assert_eq!(status["problems"][0]["name"], "updates_fail", "{status:#}");
+    let problem = &status["problems"][0];
+    assert_eq!(problem["name"], "updates_fail", "{status:#}");
+    let at_once = &problem["steps"][1];
+    assert!(
+        at_once["text"]
+            .as_str()
+            .unwrap()
+            .contains("the worker will then halt")
+    );
 
-    env.run_ok(&["init"]);
-    env.sql(update);
-    write(&mut env, "a");
-    assert_eq!(records(&env, 1), ["a k inserted"]);
-    eventually("status is fine", || {
-        env.run(&["status"])
-            .stdout
-            .starts_with("FINE")
-            .then_some(())
-    });
+    env.sql(at_once["command"].as_str().unwrap());
+    write(&mut env, "1");
+    let halt = worker.wait_for_refusal("publication");
+    assert!(halt.contains("no longer includes updates"), "{halt}");
+    env.wait_refusal_recorded();
+    worker.kill();
+    assert_eq!(records(&env, 1), ["0 k committed"]);
+    env
+}
+
+#[apply(test)]
+fn a_worker_halts_when_its_publication_loses_updates_until_they_are_restored() {
+    let mut env = halted_after_a_dropped_key();
+    assert_refuses(&mut env, &["recover"], "no primary key");
+    assert_refuses(
+        &mut env,
+        &["accept-gap", "--reason", "test"],
+        "without the updates",
+    );
+    env.sql("ALTER TABLE outbox ADD PRIMARY KEY (id)");
+    env.run_ok(&["recover"]);
+    let mut worker = env.start_streaming();
+    write(&mut env, "2");
+    assert_eq!(
+        records(&env, 3),
+        ["0 k committed", "1 k committed", "2 k committed"]
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_setting_ends_the_halt_for_lost_updates() {
+    let mut env = halted_after_a_dropped_key();
+    env.configure(set().postgres("updates = false"));
+    let mut worker = env.start_streaming();
+    assert_eq!(records(&env, 2), ["0 k committed", "1 k inserted"]);
+    worker.stop();
+}
+
+#[apply(test)]
+fn updates_that_were_off_for_a_time_halt_the_worker_only_if_a_new_row_lacks_one() {
+    let mut env = with_key();
+    env.init();
+    write(&mut env, "0");
+    let alter = format!(
+        "ALTER PUBLICATION {} SET (publish = 'insert",
+        env.publication
+    );
+    let without_updates = |env: &mut TestEnv, statements: &str| {
+        env.sql(&format!("{alter}')"));
+        env.sql(statements);
+        env.sql(&format!("{alter}, update')"));
+    };
+    without_updates(&mut env, "UPDATE outbox SET sent = true");
+    let mut worker = env.start_streaming();
+    records(&env, 1);
+    env.wait_confirmed();
+    worker.stop();
+
+    let placeholder =
+        "INSERT INTO outbox (id) VALUES ('1'); UPDATE outbox SET payload = 'committed'";
+    without_updates(&mut env, placeholder);
+    let mut worker = env.start();
+    assert!(
+        worker
+            .wait_for_refusal("publication")
+            .contains("excluded updates")
+    );
+    env.wait_refusal_recorded();
+    worker.kill();
+    env.run_ok(&["recover"]);
+    assert_eq!(records(&env, 2), ["0 k committed", "1 k committed"]);
+}
+
+#[apply(test)]
+fn an_update_that_cannot_be_matched_halts_the_worker_before_its_transaction() {
+    let mut env = with_key();
+    env.init();
+    let mut worker = env.start_streaming();
+    write(&mut env, "0");
+    env.sql(
+        "INSERT INTO outbox (id, payload) VALUES ('1', 'inserted');
+         ALTER TABLE outbox ADD COLUMN note text;
+         UPDATE outbox SET payload = 'committed' WHERE id = '1'",
+    );
+    let halt = worker.wait_for_refusal("publication");
+    assert!(
+        halt.contains("altered the table") && halt.contains("postgres.updates = false"),
+        "{halt}"
+    );
+    env.wait_refusal_recorded();
+    assert_eq!(records(&env, 1), ["0 k committed"]);
+    env.run_ok(&["recover"]);
+    write(&mut env, "2");
+    assert_eq!(
+        records(&env, 3),
+        ["0 k committed", "1 k committed", "2 k committed"]
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_partition_that_was_corrected_or_dropped_does_not_halt_the_worker() {
+    let mut env = with_tables(
+        servers::shared_postgres(),
+        "CREATE TABLE outbox ($COLUMNS, PRIMARY KEY (id)) PARTITION BY LIST (id);
+         CREATE TABLE rest PARTITION OF outbox DEFAULT;
+         ALTER TABLE outbox REPLICA IDENTITY FULL; ALTER TABLE rest REPLICA IDENTITY FULL",
+    );
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("CREATE TABLE part PARTITION OF outbox FOR VALUES IN ('a')");
+    env.sql("INSERT INTO outbox (id, payload) VALUES ('a', 'committed')");
+    assert!(finding(&env, "run", "updates_missing").is_some());
+    env.sql("ALTER TABLE part REPLICA IDENTITY FULL");
+    write(&mut env, "b");
+    assert_eq!(records(&env, 2), ["a k committed", "b k committed"]);
     worker.stop();
 }
 
@@ -360,20 +588,25 @@ fn a_row_filter_that_makes_updates_fail_is_reported() {
 }
 
 #[apply(test)]
-fn the_advice_to_add_a_replaced_table_without_a_key_turns_updates_off() {
+fn the_advice_to_add_a_replaced_table_without_a_key_turns_updates_off_only_with_the_setting() {
     let mut env = with_key();
     env.init();
     let mut worker = env.start_streaming();
     env.sql(&format!(
         "DROP TABLE outbox; CREATE TABLE outbox ({COLUMNS})"
     ));
-    let turn_off = "SET (publish = 'insert')";
-    let halt = worker.wait_for_refusal("publication");
-    assert!(halt.contains(turn_off), "{halt}");
+    assert!(
+        !worker
+            .wait_for_refusal("publication")
+            .contains("ALTER PUBLICATION")
+    );
+    worker.kill();
+    assert_refuses(&mut env, &["recover"], "give it a primary key");
+
+    env.configure(set().postgres("updates = false"));
     let missing = finding(&env, "run", "publication_without_table").unwrap();
     env.sql(&fix_of(&missing));
     env.sql("UPDATE outbox SET sent = true");
-    worker.kill();
 }
 
 #[apply(test)]
@@ -389,22 +622,19 @@ fn peek_shows_the_committed_values() {
 }
 
 #[apply(test)]
-fn the_read_back_begins_when_a_table_gets_another_identity() {
+fn a_recovery_turns_off_the_updates_that_make_statements_fail_only_with_the_setting() {
     let mut env = with_key();
-    env.init();
-    let mut worker = env.start_streaming();
-    env.sql("ALTER TABLE outbox REPLICA IDENTITY FULL");
-    write(&mut env, "a");
-    worker.wait_for_log("between an INSERT and its commit");
-    worker.stop();
-}
-
-#[apply(test)]
-fn recover_turns_off_the_updates_that_make_statements_fail() {
-    let mut env = with_key();
+    env.configure(set().worker(AUTOMATIC));
     env.init();
     env.drop_slot();
     env.sql("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
+    let mut worker = env.start();
+    assert!(worker.wait_for_refusal("gap").contains("no primary key"));
+    worker.kill();
+    assert_refuses(&mut env, &["recover"], "no primary key");
+    assert!(has_updates(&mut env));
+
+    env.configure(set().postgres("updates = false"));
     env.run_ok(&["recover"]);
     env.sql("UPDATE outbox SET sent = true");
 }

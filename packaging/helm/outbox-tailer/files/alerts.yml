@@ -164,13 +164,6 @@ groups:
           summary: A published table has no usable replica identity, so the application's UPDATE statements on it fail
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerupdatesfail'
 
-      - alert: OutboxTailerChangedBeforeCommit
-        expr: max by (job) (outbox_tailer_columns_changed_before_commit) > 0 or sum by (job) (outbox_tailer_hazards_total{kind="late_update"}) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: The application updates a row before its INSERT commits, so records lack the final values
-          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerchangedbeforecommit'
-
       - alert: OutboxTailerPartitionsGrown
         expr: |
           max by (job, topic) (outbox_tailer_topic_partitions)
