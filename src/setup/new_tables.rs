@@ -52,7 +52,7 @@ pub(crate) async fn leave_out_unsuitable(
     let mut errors = Vec::new();
     // The setup reports a position row that it cannot read.
     if !config.patterns.is_empty()
-        && let Ok(row) = position::read(client, &config.postgres.slot).await
+        && let Ok(row) = position::read_to_migrate(client, &config.postgres.slot).await
     {
         let now = describe(client, config).await?;
         for table in std::mem::take(&mut config.tables) {

@@ -135,9 +135,9 @@ pub(super) async fn adjust(ctx: &mut Context<'_>) -> Result<()> {
     let config = ctx.config;
     let facts = UpdateFacts::read(ctx.client(), config, Intent::Continue).await?;
     let Some(switch) = Switch::of(facts.decide()) else {
-        facts
-            .warning()
-            .inspect(|warning| outln!("warning: {warning}"));
+        if let Some(warning) = facts.warning() {
+            outln!("warning: {}", warning.without_advice_to_run("init"));
+        }
         return Ok(());
     };
     if ctx.dry_run {

@@ -91,7 +91,7 @@ impl UpdateFacts {
 }
 
 async fn stream(client: &impl Query, slot: &str, has_updates: bool) -> Result<Stream> {
-    let Some(row) = position::read(client, slot).await? else {
+    let Some(row) = position::read_to_migrate(client, slot).await? else {
         let has_backlog = !has_updates && read_slot(client, slot).await?.is_some();
         return Ok(Stream::new(has_backlog));
     };

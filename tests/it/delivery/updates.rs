@@ -204,7 +204,7 @@ fn a_recovery_finds_the_rows_of_the_old_slot_by_their_committed_values() {
 #[apply(test)]
 fn a_large_transaction_waits_for_room_on_disk_and_gets_every_update() {
     let mut env = with_key();
-    env.configure(set().worker("update_buffer_bytes = 5000\nreconnect_max_ms = 500"));
+    env.configure(set().worker("update_buffer_bytes = 5000"));
     env.init();
     let folder = env.config.with_file_name("temporary");
     let mut worker = Worker::start_in(&[("TMPDIR", folder.to_str().unwrap())], &env.config, &[]);
@@ -426,10 +426,11 @@ fn a_stream_without_updates_recovers_by_itself_and_warns() {
 fn halted_after_a_dropped_key() -> TestEnv {
     let mut env = with_key();
     env.init();
-    let mut worker = env.start_streaming();
     write(&mut env, "0");
-    records(&env, 1);
     env.sql("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
+    let mut worker = env.start_streaming();
+    records(&env, 1);
+    env.wait_confirmed();
     assert!(
         env.connect()
             .batch_execute("UPDATE outbox SET sent = true")
