@@ -377,7 +377,7 @@ async fn try_postgres(
         // List what has stopped the stream before anything that is needed to repair it.
         findings.list().splice(
             0..0,
-            problems.filter_map(|problem| start_finding(problem, purpose, recovers)),
+            problems.filter_map(|problem| start_finding(config, problem, purpose, recovers)),
         );
     }
     // The role might not be allowed to read the worker's tables, if they exist at all.
@@ -427,10 +427,20 @@ async fn try_postgres(
 
 /// Returns the finding for a problem of the start check, unless another part of `check` examines its
 /// subject. `recovers` means that a worker would replace a lost slot by itself.
-fn start_finding(problem: StartProblem, purpose: Purpose, recovers: bool) -> Option<Finding> {
+fn start_finding(
+    config: &Config,
+    problem: StartProblem,
+    purpose: Purpose,
+    recovers: bool,
+) -> Option<Finding> {
     let severity = match &problem {
         StartProblem::TableMissing(_) => return None,
         StartProblem::PublicationAltered(_) => Severity::Warning,
+        StartProblem::Recorded(record)
+            if record.lacks_updates() && config.postgres.updates != Some(false) =>
+        {
+            Severity::Fault
+        }
         // Recorded refusals of other kinds may stem from an earlier configuration.
         StartProblem::Recorded(record)
             if !matches!(

@@ -444,7 +444,7 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
             .with_step(Step::with("if none is, run", Command::tailer("cutover --drain"))),
         RelayError::Poison(poison) => poison_error(&poison, []),
         RelayError::Update(UpdateError::Spill(_)) => Error::transient(problem)
-            .with_hint("the worker waits and tries again; make room there, or set TMPDIR to a writable directory on a disk and restart the worker")
+            .with_hint("make room there, which a running worker notices by itself, or set TMPDIR to a writable directory on a disk")
             .with_cause(Cause::TransactionPostponed),
         RelayError::Update(UpdateError::Unmatched(update)) => match update.why {
             Mismatch::EarlierPartition => Error::transient(problem)

@@ -6,11 +6,14 @@
 use super::descriptor::{Descriptor, PublicationDefinition, publish_option, table_parameters};
 use crate::config::{Config, TableConfig};
 use crate::core::quote::{self, Command};
-use crate::core::{Diagnostic, Step};
+use crate::core::{Diagnostic, Step, plural::counted};
 use crate::error::{Result, declare_final_inserts};
 use crate::postgres::{Query, apply, from_row};
 
-/// Returns the first table or partition whose Updates would fail, or would not identify their rows.
+/// The most partitions that one suggested command corrects.
+const PARTITIONS_SHOWN: usize = 100;
+
+/// Lists the tables and partitions whose Updates would fail, or would not identify their rows.
 /// `$1` and `$2` name the outbox tables, which need not be in the publication yet.
 ///
 /// A partition does not inherit its table's replica identity. Its part of the table's primary key can
@@ -42,7 +45,7 @@ LATERAL (SELECT CASE
   WHEN it.kind = 'f' THEN 'generated'
   WHEN it.kind = 'd' THEN 'key'
   ELSE 'identity' END AS problem) found
-WHERE problem IS NOT NULL ORDER BY it.oid <> it.root, 2 LIMIT 1";
+WHERE problem IS NOT NULL ORDER BY it.oid <> it.root, 2";
 
 /// Reads the [`PublicationUse`] of publication `$1`. `$2` and `$3` name the outbox tables. A
 /// publication's other dependents than tables are schemas, whose future tables are unknown.
@@ -56,21 +59,22 @@ SELECT pubname::text AS name, pubupdate AS has_updates, pubdelete AS has_deletes
                     AND classid <> 'pg_publication_rel'::regclass) AS has_other_tables
 FROM pg_publication p WHERE pubname = $1::text";
 
-/// Lists the tables whose UPDATE fails, each with the publication at fault, whether that has only
-/// inserts and updates, and whether its row filter is the cause. It covers the tables of publication `$1`, and the outbox tables in any.
+/// Lists the tables whose UPDATE fails, each as a [`Failure`]. It covers the tables of publication `$1`,
+/// and the outbox tables in any.
 ///
 /// From version 18 on, a generated column in the identity must be published too.
 /// A row filter may use only the identity's columns (`pub_rf_contains_invalid_column`).
 const FAILING: &str = "
 WITH published AS (
-  SELECT t.pubname, p.pubdelete, to_jsonb(p)->>'pubgencols' AS generated, c.oid, n.nspname::text AS schema, c.relname::text AS name,
+  SELECT t.pubname, p.pubdelete, to_jsonb(p)->>'pubgencols' AS generated, c.oid, n.nspname::text AS schema, c.relname::text AS name, c.relreplident,
     ARRAY(SELECT attname FROM pg_publication_rel r, regexp_matches(to_jsonb(r)->>'prqual', ':varattno ([0-9]+)', 'g') number, pg_attribute
           WHERE prpubid = p.oid AND prrelid = c.oid AND attrelid = c.oid AND attnum = number[1]::int2) AS filtered
   FROM pg_publication p JOIN pg_publication_tables t ON t.pubname = p.pubname
   JOIN pg_namespace n ON n.nspname = t.schemaname
   JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
   WHERE p.pubupdate OR p.pubdelete)
-SELECT DISTINCT leaf.oid::regclass::text, published.pubname::text, NOT published.pubdelete, filter.is_invalid
+SELECT DISTINCT leaf.oid::regclass::text AS table, published.pubname::text AS publication, NOT published.pubdelete AS has_only_updates,
+       filter.is_invalid AS is_filtered, published.relreplident = 'f' AND leaf.relreplident <> 'f' AS needs_full
 FROM published
 CROSS JOIN LATERAL (SELECT published.oid AS relid UNION SELECT relid::oid FROM pg_partition_tree(published.oid)) tree
 JOIN pg_class leaf ON leaf.oid = tree.relid AND leaf.relkind = 'r'
@@ -132,36 +136,50 @@ pub(crate) async fn unsuitable_table(
 ) -> Result<Option<Diagnostic>> {
     let (schemas, tables) = table_parameters(tables);
     let what = "read the replica identities of the outbox tables";
-    let found: Option<(String, String, String)> =
-        (client.optional(what, UNSUITABLE, &[&schemas, &tables])).await?;
-    Ok(found.map(|(problem, table, needed)| {
-        let name = quote::text(&table);
-        let set = |identity: &str| {
-            let alter = format!("ALTER TABLE {table} REPLICA IDENTITY {identity};");
-            Step::with("unless another publication needs its present identity, run", Command::sql(&alter))
+    let found: Vec<(String, String, String)> =
+        client.rows(what, UNSUITABLE, &[&schemas, &tables]).await?;
+    // The tables come first, so if the first is a partition, all are.
+    Ok(found.first().map(|(problem, table, _)| {
+        let name = quote::text(table);
+        let set = |statements: &str| {
+            let lead = "unless another publication needs the present identity, run";
+            Step::with(lead, Command::sql(statements))
         };
+        let set_default = set(&set_identity(table, "DEFAULT"));
         let add_key = Step::new("give it a primary key that is not deferrable and has no generated column");
         let ensure_key = || add_key.clone().followed_by(", unless it has one");
-        let (why, steps) = match &*problem {
+        let (why, steps) = match &**problem {
             "key" => (
                 format!("table {name} has no primary key, or one that is deferrable or has a generated column"),
                 vec![add_key],
             ),
             "generated" => (
                 format!("table {name} has REPLICA IDENTITY FULL and a generated column, with which PostgreSQL 18 and later reject every UPDATE"),
-                vec![ensure_key(), set("DEFAULT")],
+                vec![ensure_key(), set_default],
             ),
-            "partition" => (
-                format!("partition {name} has another replica identity or primary key than its table"),
-                vec![set(&needed)],
-            ),
+            "partition" => {
+                let shown = found.iter().take(PARTITIONS_SHOWN);
+                let statements = shown.map(|(_, partition, needed)| set_identity(partition, needed));
+                let others = match found.len() - 1 {
+                    0 => String::new(),
+                    more => format!(", like {}", counted(more, "other partition")),
+                };
+                (
+                    format!("partition {name} has another replica identity or primary key than its table{others}"),
+                    vec![set(&Vec::from_iter(statements).join(" "))],
+                )
+            }
             _ => (
                 format!("table {name} has no usable replica identity"),
-                vec![ensure_key(), set("DEFAULT")],
+                vec![ensure_key(), set_default],
             ),
         };
         Diagnostic::new(why).with_steps(steps)
     }))
+}
+
+fn set_identity(table: &str, identity: &str) -> String {
+    format!("ALTER TABLE {table} REPLICA IDENTITY {identity};")
 }
 
 /// Sets [`Descriptor::unsuitable`], so that the advice to add a table is safe to follow.
@@ -184,6 +202,19 @@ pub(crate) async fn examine_missing_tables(
     Ok(now)
 }
 
+#[apply(from_row)]
+struct Failure {
+    table: String,
+    /// The publication at fault.
+    publication: String,
+    /// Whether it has only inserts and updates.
+    has_only_updates: bool,
+    /// Whether its row filter is the cause.
+    is_filtered: bool,
+    /// Whether the table is a partition that lacks its table's `REPLICA IDENTITY FULL`.
+    needs_full: bool,
+}
+
 /// Describes the first tables on which a publication makes the application's UPDATE fail.
 pub(crate) async fn failing_tables(
     client: &impl Query,
@@ -192,27 +223,35 @@ pub(crate) async fn failing_tables(
     let (schemas, tables) = table_parameters(&config.tables);
     let own = &config.postgres.publication;
     let what = "read the tables' replica identities";
-    let found: Vec<(String, String, bool, bool)> = client
+    let found: Vec<Failure> = client
         .rows(what, FAILING, &[own, &schemas, &tables])
         .await?;
-    let describe = |(table, publication, has_only_updates, is_filtered): (
-        String,
-        String,
-        bool,
-        bool,
-    )| {
+    let describe = |Failure {
+                        table,
+                        publication,
+                        has_only_updates,
+                        is_filtered,
+                        needs_full,
+                    }| {
         let (statements, changes) = match has_only_updates {
             true => ("UPDATE", "updates"),
             false => ("UPDATE or DELETE", "updates or deletes"),
         };
-        let (cause, fix) = match is_filtered {
-            true => (
+        let unusable = "it has no usable replica identity";
+        let (cause, fix) = match (is_filtered, needs_full) {
+            (true, _) => (
                 "its row filter uses a column outside the replica identity",
-                "remove that filter from the publication",
+                Step::new("remove that filter from the publication"),
             ),
-            false => (
-                "it has no usable replica identity",
-                "give it a primary key that is not deferrable and has no generated column, and the default replica identity",
+            (_, true) => (
+                unusable,
+                Step::run(Command::sql(&set_identity(&table, "FULL"))),
+            ),
+            _ => (
+                unusable,
+                Step::new(
+                    "give it a primary key that is not deferrable and has no generated column, and the default replica identity",
+                ),
             ),
         };
         let alter = format!(
@@ -231,7 +270,7 @@ pub(crate) async fn failing_tables(
             ],
             _ => vec![
                 Step::with("or, to end that at once, run", Command::sql(&alter)).followed_by(
-                    "; the worker will then halt until you correct the table and recover",
+                    ", and the worker will then halt until you correct the table and recover",
                 ),
                 declare_final_inserts("restart the worker after that statement"),
             ],
@@ -240,7 +279,7 @@ pub(crate) async fn failing_tables(
         Diagnostic::new(format!(
             "the application's {statements} statements fail on table {table}: {cause}, and publication {publication} publishes {changes}"
         ))
-        .with_step(Step::new(fix))
+        .with_step(fix)
         .with_steps(turn_off)
     };
     Ok(found.into_iter().map(describe).collect())

@@ -9,7 +9,7 @@ use crate::config::{Config, PostgresConfig, WitnessConfig};
 use crate::core::start_check::{Checkpoint, Server, Slot, Start, StartError, System};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
-use crate::postgres::catalog::descriptor::{Descriptor, describe};
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::slot::{database, read_slot};
 use crate::postgres::{Query, SqlSession, replication::ReplicationSession};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
@@ -130,7 +130,7 @@ impl<'a> StateSnapshot<'a> {
             _ => (false, false),
         };
         let catalog = match scope.config {
-            Some(config) => Some((config, describe(client, config).await?)),
+            Some(config) => Some((config, position::describe(client, config).await?)),
             None => None,
         };
         Ok(Self {
@@ -177,13 +177,15 @@ impl<'a> StateSnapshot<'a> {
             .clone()
             .filter(|_| is_free && is_unresolved && problems.is_empty());
         let has_checked_wal = record.iter().any(|record| record.is(Refusal::Publication));
+        let lacks_updates = record.iter().any(|record| record.lacks_updates());
         if let Some((config, now)) = &self.catalog {
             for problem in diagnosis::publication(config, row, now) {
                 problems.push(match problem {
-                    StartProblem::PublicationAltered(what)
-                        if record.iter().any(|it| it.lacks_updates()) =>
-                    {
-                        StartProblem::UpdatesLost(what.cause())
+                    StartProblem::PublicationAltered(what) if lacks_updates => {
+                        match config.postgres.updates {
+                            Some(false) => continue, // the recorded refusal lasts until a restart
+                            _ => StartProblem::UpdatesLost(what.cause()),
+                        }
                     }
                     StartProblem::PublicationAltered(what) if has_checked_wal => {
                         StartProblem::PublicationChanged(what)

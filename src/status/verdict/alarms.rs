@@ -94,7 +94,12 @@ pub(super) fn find(facts: &Facts<'_>) -> Vec<Alarm> {
             Some(advice::UNVERIFIED),
         );
     }
-    if let Some(warning) = &server.missing_updates {
+    // While UPDATE statements fail, that alarm has the same cause and the more urgent steps.
+    if let Some(warning) = server
+        .missing_updates
+        .as_ref()
+        .filter(|_| server.failing_tables.is_empty())
+    {
         let remark = Some(warning.message().to_owned());
         add(
             "updates_missing",

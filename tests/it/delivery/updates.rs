@@ -268,8 +268,8 @@ fn assert_refuses(env: &mut TestEnv, command: &[&str], why: &str) {
 /// Each case has an outbox on which published updates could make an UPDATE fail, or would not identify
 /// its row.
 fn check_unsuitable_tables(postgres: &Arc<Postgres>) {
-    let partitioned = "CREATE TABLE second ($COLUMNS, PRIMARY KEY (id)) PARTITION BY LIST (id)";
-    let with_part = format!("{partitioned}; CREATE TABLE part PARTITION OF second DEFAULT");
+    let with_part = "CREATE TABLE second ($COLUMNS, PRIMARY KEY (id)) PARTITION BY LIST (id);
+                     CREATE TABLE part PARTITION OF second DEFAULT";
     let generated = "$COLUMNS, n int GENERATED ALWAYS AS (length(id)) STORED";
     let cases = [
         ("CREATE TABLE second ($COLUMNS)", "primary key"),
@@ -290,13 +290,14 @@ fn check_unsuitable_tables(postgres: &Arc<Postgres>) {
             "part REPLICA IDENTITY DEFAULT",
         ),
         (
-            &format!("{with_part}; ALTER TABLE second REPLICA IDENTITY FULL"),
-            "part REPLICA IDENTITY FULL",
+            &format!(
+                "{with_part}; CREATE TABLE part_b PARTITION OF second FOR VALUES IN ('b'); ALTER TABLE second REPLICA IDENTITY FULL"
+            ),
+            "part REPLICA IDENTITY FULL; ALTER TABLE public.part_b REPLICA IDENTITY FULL;",
         ),
         (
-            &format!(
-                "{partitioned}; CREATE TABLE part ($COLUMNS, UNIQUE (id)); ALTER TABLE second ATTACH PARTITION part DEFAULT"
-            ),
+            "CREATE TABLE second ($COLUMNS) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF second DEFAULT;
+             ALTER TABLE part ADD UNIQUE (id); ALTER TABLE second ADD PRIMARY KEY (id)",
             "part REPLICA IDENTITY USING INDEX part_id_key",
         ),
     ];
@@ -542,6 +543,7 @@ fn an_update_that_cannot_be_matched_halts_the_worker_before_its_transaction() {
         "{halt}"
     );
     env.wait_refusal_recorded();
+    assert!(finding(&env, "run", "publication_changed").is_some());
     assert_eq!(records(&env, 1), ["0 k committed"]);
     env.run_ok(&["recover"]);
     write(&mut env, "2");
@@ -596,11 +598,14 @@ fn the_advice_to_add_a_replaced_table_without_a_key_turns_updates_off_only_with_
     env.sql(&format!(
         "DROP TABLE outbox; CREATE TABLE outbox ({COLUMNS})"
     ));
-    assert!(
-        !worker
-            .wait_for_refusal("publication")
-            .contains("ALTER PUBLICATION")
-    );
+    let halt = worker.wait_for_refusal("publication");
+    for advice in [halt, env.run(&["status"]).stdout] {
+        let (first, _) = advice.split_once("ADD TABLE").unwrap();
+        assert!(
+            first.contains("give it a primary key") && !first.contains("SET (publish"),
+            "{advice}"
+        );
+    }
     worker.kill();
     assert_refuses(&mut env, &["recover"], "give it a primary key");
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Descriptor, PartitionDefinition};
+use super::{Defect, Descriptor, PartitionDefinition, PublicationProblem};
 use crate::core::{Diagnostic, Step, quote::Command};
 
 /// The result of comparing the current publication definition with the accepted one.
@@ -29,13 +29,22 @@ impl Descriptor {
                 filtered: self.has_row_filter(),
                 ..now.clone()
             };
-            let fix = now
-                .publication
-                .as_ref()
-                .and_then(|_| expected.problem(publication)?.fix);
-            return DescriptorDiff::Changed(match fix {
-                Some(fix) => change.fixed_by(Command::sql(&fix)),
-                None => change,
+            let problem = (now.publication.as_ref()).and_then(|_| expected.problem(publication));
+            return DescriptorDiff::Changed(match problem {
+                Some(PublicationProblem { fix: Some(fix), .. }) => {
+                    change.fixed_by(Command::sql(&fix))
+                }
+                Some(PublicationProblem {
+                    kind: Defect::NotPublished,
+                    what,
+                    ..
+                }) => {
+                    let steps = what.steps().into_iter().filter(|step| !step.gives_up());
+                    change
+                        .with_detail(what.detail().unwrap_or_default())
+                        .with_steps(steps)
+                }
+                _ => change,
             });
         }
         if let Some(change) = self

@@ -170,9 +170,9 @@ impl Descriptor {
         }
         (p.delete || p.truncate || (p.update && self.filtered)).then(|| {
             format!(
-                "only inserts{} are needed, but the publish option includes {}",
+                "only inserts{} are needed, but the publication publishes {}",
                 if self.filtered { "" } else { " and updates" },
-                p.operations().trim_start_matches("insert, ")
+                p.operations()
             )
         })
     }

@@ -3,7 +3,7 @@
 
 use crate::config::Config;
 use crate::core::quote::{self, Command};
-use crate::core::{Diagnostic, Step};
+use crate::core::{Diagnostic, Step, step::Role};
 use crate::error::{Error, Result, declare_final_inserts};
 use crate::postgres::catalog::updates::PublicationUse;
 
@@ -195,17 +195,19 @@ impl UpdateFacts {
 
     /// Says why the stream cannot have updates, and how to change that.
     fn obstacle(&self) -> Option<Diagnostic> {
+        if let Some(why) = self.table_obstacle() {
+            return Some(why);
+        }
         if self.stream == Stream::BacklogWithoutUpdates {
             let why = "the replication slot has events from a time when its publication did not include updates";
             let handback = Step::with(
                 "during a cutover, return those events to the pollers with",
                 Command::tailer("handback"),
             );
-            let other = "otherwise add updates to the publication, and let the slot's present reader pass that change";
+            let other = "otherwise add updates to the publication if it has only the outbox tables, and let the slot's present reader pass that change";
             return Some(Diagnostic::new(why).with_step(handback).with_hint(other));
         }
-        self.table_obstacle()
-            .or_else(|| self.publication_obstacle())
+        self.publication_obstacle()
     }
 
     fn publication_obstacle(&self) -> Option<Diagnostic> {
@@ -214,10 +216,7 @@ impl UpdateFacts {
         let own = Step::new(
             "give this replication slot a publication of its own, with only the outbox tables",
         );
-        let by_hand = Step::with(
-            "as its owner, run",
-            Command::sql(&publication.add_updates()),
-        );
+        let by_hand = Step::run(Command::sql(&publication.add_updates())).by(Role::ObjectOwner);
         let (problem, fix) = match publication {
             it if it.has_other_tables => ("is not limited to the outbox tables", own),
             _ if self.is_shared => ("another replication slot uses it", own),
@@ -331,13 +330,23 @@ mod tests {
     }
 
     #[test]
+    fn the_split_of_a_slot_is_refused_for_its_row_filter() {
+        let split = facts(Wish::Updates, Stream::BacklogWithoutUpdates, 0b100_1001);
+        let refusal = split.require().unwrap_err().line();
+        assert!(
+            refusal.contains("has a row filter") && !refusal.contains("add updates"),
+            "{refusal}"
+        );
+    }
+
+    #[test]
     fn a_refusal_has_both_ways_to_continue() {
         let of_another_role = facts(Wish::Updates, Stream::New, 1);
         assert_eq!(
             of_another_role.require().unwrap_err().line(),
             "rows would be published without the updates of their transactions: \
              publication p does not include updates, and belongs to another role; \
-             as its owner, run `ALTER PUBLICATION \"p\" SET (publish = 'insert, update');`; \
+             run `ALTER PUBLICATION \"p\" SET (publish = 'insert, update');`; \
              or, if every INSERT has its final values, set postgres.updates = false and run this command again, \
              which publishes each row as it was inserted"
         );
