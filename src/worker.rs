@@ -17,7 +17,7 @@ mod new_topic;
 pub(crate) mod observe;
 mod parked;
 mod position_writer;
-mod publication;
+pub(crate) mod publication;
 mod recovery;
 mod refused;
 mod reused_ids;

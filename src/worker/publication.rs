@@ -17,9 +17,9 @@ use crate::config::Config;
 use crate::core::fallback::{Doubt, FallbackReason};
 use crate::error::{Error, Result, updates_missing};
 use crate::output::Waiter;
-use crate::postgres::Query;
-use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
+use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
 use crate::postgres::catalog::slot::with_slot_copy;
+use crate::postgres::{Query, apply, from_row};
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::{position, updates};
 use crate::state::tables;
@@ -93,8 +93,19 @@ pub(super) async fn check(
     Ok(accepted)
 }
 
-/// Returns the numbers of inserts and updates that pgoutput omits, whether an unknown table was written
-/// to, and the number of open writers. An update counts only in a transaction that inserts.
+/// What the WAL has since the slot's position, and pgoutput omits.
+#[apply(from_row)]
+struct Missed {
+    rows: i64,
+    /// The updates in the transactions whose inserts it sends.
+    updates: i64,
+    /// Whether the WAL has inserts into a table that no longer has that name.
+    has_unknown_table: bool,
+    /// The writers whose commit is not in the WAL yet.
+    open_writers: i64,
+}
+
+/// Returns a [`Missed`].
 ///
 /// `$1` is the slot, `$2` its copy, `$3` the publication, `$4` the OIDs of the outbox tables, `$5`
 /// those with their partitions, and `$6` the writers that might have ended.
@@ -119,12 +130,12 @@ written AS MATERIALIZED (
   WHERE name_and_kind[1] = quote_ident(n.nspname) || '.' || quote_ident(c.relname) GROUP BY 1, 2, 3),
 omitted AS (SELECT xid, kind, w.rows - coalesce(s.rows, 0) AS rows FROM written w LEFT JOIN streamed s USING (lsn, xid, kind)
             WHERE w.rows <> coalesce(s.rows, 0))
-SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM omitted WHERE kind = 'I'),
-       (SELECT coalesce(sum(rows), 0)::bigint FROM omitted WHERE kind = 'U' AND xid IN (SELECT xid FROM written WHERE kind = 'I')),
+SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM omitted WHERE kind = 'I') AS rows,
+       (SELECT coalesce(sum(rows), 0)::bigint FROM omitted WHERE kind = 'U' AND xid IN (SELECT xid FROM streamed WHERE kind = 'I')) AS updates,
        EXISTS (SELECT name_and_kind[1] FROM logged WHERE name_and_kind[2] = 'I'
                EXCEPT SELECT quote_ident(n.nspname) || '.' || quote_ident(c.relname)
-                      FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace),
-       (SELECT count(*) FROM unnest($6::text[]) writer WHERE NOT EXISTS (SELECT FROM logged WHERE ends AND xid::text = writer))"#;
+                      FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace) AS has_unknown_table,
+       (SELECT count(*) FROM unnest($6::text[]) writer WHERE NOT EXISTS (SELECT FROM logged WHERE ends AND xid::text = writer)) AS open_writers"#;
 
 /// Lists the transactions, including prepared ones, that have written and hold a write lock on an
 /// outbox table or partition in `$1`. The oldest xid of each is its own; the others belong to its
@@ -164,8 +175,18 @@ async fn accept_if_none_missed(
     needs_updates: bool,
 ) -> Result<Excluded> {
     match missed(client, config, accepted, now).await {
-        Ok((0, 1.., _)) if needs_updates => return Ok(Excluded::Updates),
-        Ok((0, _, 0)) => {
+        Ok(Missed { updates: 1.., .. }) if needs_updates => return Ok(Excluded::Updates),
+        Ok(Missed {
+            has_unknown_table: true,
+            ..
+        }) => tracing::warn!(
+            "could not determine whether the publication change excluded rows from the stream: the WAL contains inserts into a table that has since been dropped or renamed"
+        ),
+        Ok(Missed {
+            rows: 0,
+            open_writers: 0,
+            ..
+        }) => {
             accepted.publication = now.publication.clone();
             accepted.tables.extend(now.tables.clone()); // dropped tables stay until they are forgotten
             if position::accept_same_tables(client, &config.postgres.slot, accepted).await? {
@@ -175,12 +196,12 @@ async fn accept_if_none_missed(
                 "the outbox tables changed while this worker was checking the WAL",
             ));
         }
-        Ok((0, ..)) => {
+        Ok(Missed { rows: 0, .. }) => {
             return Err(Error::transient(
                 "the publication was changed, and a transaction that wrote to the outbox table before the change is still open",
             ));
         }
-        Ok((rows, ..)) => tracing::warn!(
+        Ok(Missed { rows, .. }) => tracing::warn!(
             rows,
             "the publication change excluded outbox rows from the replication stream"
         ),
@@ -194,14 +215,27 @@ async fn accept_if_none_missed(
     Ok(Excluded::Rows)
 }
 
-/// Returns the numbers of inserts and updates that pgoutput does not return, and the number of writers
-/// whose commit is not in the WAL yet.
+/// Returns whether the slot has rows without their updates, because the publication lacked those for a
+/// time since it was `accepted`.
+pub(crate) async fn has_excluded_updates(
+    client: &Client,
+    config: &Config,
+    accepted: &Descriptor,
+    now: &Descriptor,
+) -> Result<bool> {
+    let is_altered = accepted.publication != now.publication && !is_recreated(accepted, now);
+    Ok(is_altered
+        && accepted.has_updates()
+        && updates::are_wanted(client, config).await?
+        && missed(client, config, accepted, now).await?.updates > 0)
+}
+
 async fn missed(
     client: &Client,
     config: &Config,
     accepted: &Descriptor,
     now: &Descriptor,
-) -> Result<(i64, i64, i64)> {
+) -> Result<Missed> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     let tables = now.table_oids();
     let mut heaps = tables.clone();
@@ -218,26 +252,19 @@ async fn missed(
     let what = "inspect the WAL";
     // An asynchronous commit can be decoded only after the WAL is flushed.
     position::flush_wal(client, slot).await?;
-    let (rows, updates, has_unknown_table, open) =
-        with_slot_copy(client, what, slot, |copy| async move {
-            client.script(what, SET_SCAN_LIMIT).await?;
-            let scanned = client
-                .one(
-                    what,
-                    MISSED_SQL,
-                    &[slot, &copy, publication, &tables, &heaps, &writers],
-                )
-                .await;
-            client.script(what, RESET_SCAN_LIMIT).await?;
-            scanned
-        })
-        .await?;
-    if has_unknown_table {
-        return Err(Error::transient(
-            "the WAL contains inserts into a table that has since been dropped or renamed",
-        ));
-    }
-    Ok((rows, updates, open))
+    with_slot_copy(client, what, slot, |copy| async move {
+        client.script(what, SET_SCAN_LIMIT).await?;
+        let scanned = client
+            .one(
+                what,
+                MISSED_SQL,
+                &[slot, &copy, publication, &tables, &heaps, &writers],
+            )
+            .await;
+        client.script(what, RESET_SCAN_LIMIT).await?;
+        scanned
+    })
+    .await
 }
 
 /// Waits briefly for the outbox's current writers. Returns those that are still open, or are

@@ -285,7 +285,7 @@ fn only_what_exceeds_the_limit_needs_the_file_and_the_index_counts() {
 }
 
 #[test]
-fn a_row_that_might_be_shortened_is_not_updated() {
+fn a_row_that_might_be_shortened_gets_only_an_update_with_every_value() {
     let holder = || {
         let options = WaitingOptions {
             row_bytes_max: 100,
@@ -297,13 +297,13 @@ fn a_row_that_might_be_shortened_is_not_updated() {
     let changes = [
         insert("1", "a"),
         update("1", &large),
-        update("1", "b"),
+        change_id("1", "4"),
         insert("2", "a"),
         insert("3", &large),
         update("3", "b"),
         update("2", "b"),
     ];
-    let expected = [format!("1={large}"), "2=b".into(), format!("3={large}")];
+    let expected = [format!("1={large}"), "2=b".into(), "3=b".into()];
     assert_eq!(read(holder(), &transaction(&changes)).unwrap(), expected);
     let long_key = transaction(&[insert("1", "a"), update(&large, "b")]);
     check_halt(holder(), &long_key, Mismatch::LongKey);

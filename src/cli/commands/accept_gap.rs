@@ -36,6 +36,7 @@ use crate::state::slot::consistent_point;
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::snapshot::StateSnapshot;
+use crate::worker::publication::has_excluded_updates;
 
 /// Moves the position past the gap at which the worker has halted, and prints how many events were
 /// left out.
@@ -55,6 +56,23 @@ pub(crate) async fn accept_gap(config: &Config, args: &AcceptGapArgs) -> Result<
     }
 }
 
+/// Fails if the worker would publish rows from the slot that lack their updates.
+async fn refuse_rows_without_updates(ctx: &Context<'_>, row: &PositionRow) -> Result<()> {
+    let (client, config, now) = (ctx.client(), ctx.config, ctx.describe().await?);
+    let accepted = row.descriptor.without(|name| config.is_dropped(name));
+    let instead = |e: Error| e.with_step(Step::with("or instead run", Command::tailer("recover")));
+    if diagnosis::slot_lacks_updates(config, row, &now)
+        || (has_excluded_updates(client, config, &accepted, &now).await).map_err(instead)?
+    {
+        let what = format!(
+            "replication slot {} has rows without the updates of their transactions",
+            ctx.slot_name()
+        );
+        return Err(Error::usage(updates_missing(what.into()).diagnostic()));
+    }
+    Ok(())
+}
+
 async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     // A dry run takes the same steps and locks, and then rolls back.
     let mut ctx = Context::open(config, &[Lock::Recovery], false, args.wait).await?;
@@ -62,6 +80,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let (name, what) = (ctx.slot_name(), "accept the gap");
     let known = GapEvidence::read(&ctx).await?;
     let (row, delivered) = (&known.row, known.delivered);
+    refuse_rows_without_updates(&ctx, row).await?;
 
     // All later steps share one snapshot. It is taken under the table lock, so every transaction
     // that wrote before the publication was repaired has ended.
@@ -277,12 +296,6 @@ impl GapEvidence {
         }
         if let Some(problem) = now.problem_message(publication) {
             return Err(Error::usage(problem).with_hint("then run this command again"));
-        }
-        if diagnosis::slot_lacks_updates(config, &self.row, now) {
-            let what = format!(
-                "replication slot {name} has rows without the updates of their transactions"
-            );
-            return Err(Error::usage(updates_missing(what.into()).diagnostic()));
         }
         let mut causes = Vec::from_iter(self.mismatch.clone());
         if let DescriptorDiff::Changed(what) = accepted.difference(now, publication) {

@@ -209,7 +209,13 @@ async fn plan(
         .choices
         .extend(unsuitable.iter().map(Diagnostic::to_string));
     let updates = UpdateFacts::before_setup(&server.sql.client, config).await?;
-    (report.choices).extend(updates.require().err().map(|refusal| refusal.line()));
+    if let Err(refusal) = updates.require() {
+        report.choices.push(refusal.line());
+        steps.insert(
+            0,
+            Step::new("settle the open choice about updates, because no option accepts it"),
+        );
+    }
     // After the takeover, no poller waits for a due time any more.
     let delayed = delayed::Signs::read(&server.sql.client, config).await?;
     (report.choices).extend(delayed.notes.iter().map(Diagnostic::to_string));

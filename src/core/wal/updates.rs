@@ -296,8 +296,8 @@ impl WaitingRows {
         };
         let values = self.queue.values(&entry)?;
         match inserted_row(&values) {
-            // The relay finds such a row unpublishable.
-            Some((_, row)) if row.bytes() > self.row_bytes_max => {}
+            // A value that the update keeps might be shortened. The relay finds the row unpublishable.
+            Some((_, row)) if row.bytes() > self.row_bytes_max && update.keeps_values() => {}
             Some((_, row)) if let Some(updated) = update.apply(row) => {
                 self.queue.set_values(&mut entry, &updated)?;
             }

@@ -514,6 +514,11 @@ fn updates_that_were_off_for_a_time_halt_the_worker_only_if_a_new_row_lacks_one(
     let placeholder =
         "INSERT INTO outbox (id) VALUES ('1'); UPDATE outbox SET payload = 'committed'";
     without_updates(&mut env, placeholder);
+    assert_refuses(
+        &mut env,
+        &["accept-gap", "--reason", "test"],
+        "without the updates",
+    );
     let mut worker = env.start();
     assert!(
         worker

@@ -31,6 +31,11 @@ impl<'a> Update<'a> {
         Ok(Update { relation, old, new })
     }
 
+    /// Returns whether the new row lacks a value, because that is unchanged.
+    pub(in crate::core) fn keeps_values(&self) -> bool {
+        self.new.cells().any(|cell| matches!(cell, Cell::Unchanged))
+    }
+
     /// Returns the new values. One that is unchanged comes from `old`, if that has it.
     pub(in crate::core) fn new_cells(&self) -> impl Iterator<Item = Cell<'a>> + use<'a> {
         let mut old = self.old.into_iter().flat_map(|old| old.cells());
