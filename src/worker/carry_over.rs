@@ -30,7 +30,7 @@ pub(super) struct CarryOver {
     pub is_routine_restart: bool,
     pub startup: Startup<Error>,
     /// The error with which the last session ended, if the broker was not accepting its oldest
-    /// event.
+    /// event, or the session had to postpone a transaction.
     pub blocked_reason: Option<Diagnostic>,
     /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
     pub batch_limits: BTreeMap<String, usize>,

@@ -238,6 +238,7 @@ fn prepare_section(
             stage.set_up(TABLE);
             stage.start_worker();
         }
+        ("docs/committed-rows.md", "Rows that change before their commit") => stage.set_up(TABLE),
         ("docs/messages.md", "Messages") => {
             stage.set_up(TABLE);
             stage.sql(

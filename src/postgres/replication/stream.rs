@@ -191,6 +191,13 @@ impl ReplicationStream {
         Ok(())
     }
 
+    /// Frees the memory of a large message that the caller has copied. The buffer shares it.
+    pub(crate) fn free(&mut self, message: Bytes) {
+        if message.len() > KEEP_BUFFER_BYTES.max(self.buffer.len()) {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+    }
+
     /// Returns whether every byte that has arrived was taken, including those in the socket.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.buffer.is_empty() && !self.socket.has_unread()

@@ -229,11 +229,11 @@ impl StartProblem {
                 )
             }
             Self::UpdatesLost(what) => {
-                let detail = "rows would be published without the updates of their transactions";
-                (
-                    PUBLICATION,
-                    updates_missing(Diagnostic::new(what).with_detail(detail)),
-                )
+                let restart = "or, once the publication has its updates back, restart the worker, which continues if no new row has missed one";
+                let what = Diagnostic::new(what).with_detail(
+                    "rows might be published without the updates of their transactions",
+                );
+                (PUBLICATION, updates_missing(what).with_hint(restart))
             }
             Self::OtherCluster(what) => (
                 (

@@ -9,7 +9,7 @@ use crate::core::record::Unpublishable;
 use crate::core::session_state::SessionState;
 use crate::core::{RelayError, UnpublishableEvent};
 use crate::error::poison_error;
-use crate::error::{Error, ErrorKind, Refusal, Result, from_relay_error};
+use crate::error::{Cause, Error, ErrorKind, Refusal, Result, from_relay_error};
 use crate::kafka::Producer;
 use crate::postgres::{self, encoding::is_untranslatable};
 use crate::state::notes::BlockedEvent;
@@ -186,7 +186,9 @@ impl SessionOutcome {
         carry.startup.ended(summary);
         let error = self.error.as_ref();
         carry.is_routine_restart = error.is_none() && (self.retries_parked || state.is_switching());
-        let is_blocked = state.untaken || self.is_commit_denied;
+        let is_postponed =
+            error.is_some_and(|it| it.typed_cause() == Some(&Cause::TransactionPostponed));
+        let is_blocked = state.untaken || self.is_commit_denied || is_postponed;
         carry.blocked_reason = error.filter(|_| is_blocked).map(Error::diagnostic);
         carry.delivery_failed = state.relay.driver.has_failed();
         carry.published = counters.last_published();

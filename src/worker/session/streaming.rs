@@ -67,6 +67,7 @@ impl Source {
                     if !state.hold(lsn, &data).map_err(from_relay_error)? {
                         return Ok(Input::Message(lsn, data, None));
                     }
+                    self.stream.free(data);
                 }
                 Some(StreamMessage::Keepalive {
                     wal_end,

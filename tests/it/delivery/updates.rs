@@ -215,7 +215,8 @@ fn a_large_transaction_waits_for_room_on_disk_and_gets_every_update() {
     );
     worker.wait_for_log("could not keep a large transaction in a temporary file");
     eventually("status says why", || {
-        env.run(&["status"]).stdout.contains("TMPDIR").then_some(())
+        let status = env.run(&["status"]).stdout;
+        (status.starts_with("UNREACHABLE") && status.contains("TMPDIR")).then_some(())
     });
     assert_eq!(records(&env, 1), ["0 k committed"]);
 

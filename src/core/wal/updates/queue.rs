@@ -62,7 +62,7 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn push(&mut self, kind: Kind, lsn: Lsn, bytes: &[u8]) -> Result<u64, SpillError> {
         let entry = self.begin(kind, lsn.into(), bytes.len() as u64)?;
-        self.buffer.append(bytes).and(Ok(entry.at))
+        self.buffer.append_message(bytes).and(Ok(entry.at))
     }
 
     pub(super) fn push_ignored(&mut self, changes: IgnoredChanges) -> Result<(), SpillError> {
@@ -117,9 +117,8 @@ impl Queue {
 
     /// Returns the message that an entry was pushed with.
     fn message(&mut self, entry: &Entry) -> Result<Vec<u8>, SpillError> {
-        let mut bytes = vec![0; entry.len as usize];
-        self.buffer.read(entry.contents(), &mut bytes)?;
-        Ok(bytes)
+        self.buffer
+            .read_message(entry.contents(), entry.len as usize)
     }
 
     /// Returns an Insert message with a row's present values.

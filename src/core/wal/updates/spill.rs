@@ -1,5 +1,7 @@
 //! A growing array of bytes that keeps a bounded part in memory, and the rest in a file.
 
+use std::ops::Range;
+
 /// The size of a page. A buffer with a very small limit has smaller ones.
 const PAGE_BYTES_MAX: usize = 4096;
 const PAGE_BYTES_MIN: usize = 64;
@@ -41,12 +43,13 @@ impl SpillFile for Vec<u8> {
     }
 }
 
-/// A place in memory for one page.
+/// A place in memory for one page. Its bytes are allocated when it is first used.
+#[derive(Default)]
 struct Frame {
     page: u64,
     /// Whether the file lacks the page's present contents.
     is_dirty: bool,
-    bytes: Box<[u8]>,
+    bytes: Vec<u8>,
 }
 
 /// Page `n` is cached in frame `n % frames_max`, so the file is used only once the length exceeds
@@ -77,7 +80,7 @@ impl SpillBuffer {
     }
 
     /// Overwrites the bytes from `at` on. The buffer grows if they extend beyond its end.
-    pub(super) fn write(&mut self, mut at: u64, mut bytes: &[u8]) -> Result<(), SpillError> {
+    fn write(&mut self, mut at: u64, mut bytes: &[u8]) -> Result<(), SpillError> {
         while !bytes.is_empty() {
             let (frame, offset) = self.load(at)?;
             let (part, rest) = bytes.split_at(bytes.len().min(frame.bytes.len() - offset));
@@ -89,20 +92,47 @@ impl SpillBuffer {
         Ok(())
     }
 
-    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), SpillError> {
-        self.write(self.len, bytes)
+    /// Appends bytes that are never changed, and that only [`Self::read_message`] reads, as a whole.
+    pub(super) fn append_message(&mut self, bytes: &[u8]) -> Result<(), SpillError> {
+        let uncached = self.uncached(self.len, bytes.len());
+        self.write(self.len, &bytes[..uncached.start])?;
+        if !uncached.is_empty() {
+            self.file.write_at(self.len, &bytes[uncached.clone()])?;
+            self.len += uncached.len() as u64;
+        }
+        self.write(self.len, &bytes[uncached.end..])
+    }
+
+    pub(super) fn read_message(&mut self, at: u64, len: usize) -> Result<Vec<u8>, SpillError> {
+        let (mut bytes, uncached) = (vec![0; len], self.uncached(at, len));
+        self.read(at, &mut bytes[..uncached.start])?;
+        if !uncached.is_empty() {
+            (self.file).read_at(at + uncached.start as u64, &mut bytes[uncached.clone()])?;
+        }
+        self.read(at + uncached.end as u64, &mut bytes[uncached.end..])?;
+        Ok(bytes)
+    }
+
+    /// Returns the part of a message at `at` that bypasses the frames: the whole pages of one that
+    /// exceeds the limit. Its reader needs memory for all of it, so it should not fill the frames too.
+    fn uncached(&self, at: u64, len: usize) -> Range<usize> {
+        if len as u64 <= self.frames_max * self.page_bytes {
+            return len..len;
+        }
+        let start = (at.next_multiple_of(self.page_bytes) - at) as usize;
+        start..len - ((at + len as u64) % self.page_bytes) as usize
     }
 
     pub(super) fn append_zeros(&mut self, count: u64) -> Result<(), SpillError> {
         let end = self.len + count;
         while self.len < end {
             let part = (end - self.len).min(PAGE_BYTES_MAX as u64);
-            self.append(&[0; PAGE_BYTES_MAX][..part as usize])?;
+            self.write(self.len, &[0; PAGE_BYTES_MAX][..part as usize])?;
         }
         Ok(())
     }
 
-    pub(super) fn read(&mut self, mut at: u64, mut bytes: &mut [u8]) -> Result<(), SpillError> {
+    fn read(&mut self, mut at: u64, mut bytes: &mut [u8]) -> Result<(), SpillError> {
         while !bytes.is_empty() {
             let (frame, offset) = self.load(at)?;
             let (part, rest) = bytes.split_at_mut(bytes.len().min(frame.bytes.len() - offset));
@@ -157,16 +187,13 @@ impl SpillBuffer {
     fn load(&mut self, at: u64) -> Result<(&mut Frame, usize), SpillError> {
         let page = at / self.page_bytes;
         let place = (page % self.frames_max) as usize;
-        if place == self.frames.len() {
-            self.frames.push(Frame {
-                page,
-                is_dirty: false,
-                bytes: vec![0; self.page_bytes as usize].into(),
-            });
+        if place >= self.frames.len() {
+            self.frames.resize_with(place + 1, Frame::default);
         }
         let (frame, start) = (&mut self.frames[place], page * self.page_bytes);
-        if frame.page != page {
+        if frame.page != page || frame.bytes.is_empty() {
             frame.store(&mut *self.file)?;
+            frame.bytes.resize(self.page_bytes as usize, 0);
             if start < self.len {
                 self.file.read_at(start, &mut frame.bytes)?;
             }
