@@ -70,7 +70,7 @@ pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Opti
             Some(publication) if publication.all_tables => &format!(
                 "DROP PUBLICATION {quoted}; -- `outbox-tailer init` recreates it for the outbox tables only"
             ),
-            _ => &publish(false), // `init` adds the updates if they are harmless
+            _ => &publish(now.has_updates()),
         };
         server.report(
             Warning::PublicationExcess,

@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command};
 use crate::core::{Step, hazards::Hazards};
-use crate::error::{Destructive, Error, Refusal};
+use crate::error::{Destructive, Error, Refusal, UPDATES_MISSING};
 use crate::outbox::{gaps::MissingRange, reused_ids::ReusedIds};
 use crate::output::{Report, visible};
 use crate::recovery::{assessment::Assessment, plan::RecoveryPlan};
@@ -237,7 +237,14 @@ impl LostMessages {
     pub(super) fn refusal(&self, plan: &RecoveryPlan) -> Error {
         let mut error = Error::refusal(Refusal::Gap, format!("cannot recover {}", self.describe()))
             .because("they exist only in the WAL, and nothing was changed");
-        if plan.is_slot_intact {
+        if let Some(cause) = plan
+            .cause
+            .as_ref()
+            .filter(|it| it.detail[UPDATES_MISSING] == true)
+        {
+            // `accept-gap` would refuse, but the halt's other steps keep the slot.
+            error = error.with_steps(cause.diagnostic().without_advice_to_run("recover").steps());
+        } else if plan.is_slot_intact {
             let accept = Command::tailer("accept-gap --dry-run");
             let step = Step::with("the slot still holds them: run", accept);
             error =
