@@ -281,7 +281,12 @@ fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
         "the new slot is there before the new position",
     );
     env.exempt(EVENTS, "events come after later ones of their key");
-    env.configure(set().worker("position_interval_ms = 600000"));
+    // With updates, the worker would notice the change before it publishes a later event.
+    env.configure(
+        set()
+            .without_updates()
+            .worker("position_interval_ms = 600000"),
+    );
     env.init();
     let mut worker = env.start_streaming();
     let name = env.publication.clone();
@@ -292,7 +297,7 @@ fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
     env.insert(1, 5); // never streamed
     env.insert(2, 5);
     env.sql(&format!(
-        "ALTER PUBLICATION {name} SET (publish = 'insert, update')"
+        "ALTER PUBLICATION {name} SET (publish = 'insert')"
     ));
     env.insert(1, 5);
     eventually("the events after the change are published", || {

@@ -382,6 +382,7 @@ fn a_foreign_table_partition_halts_the_worker() {
     );
 
     let mut env = env();
+    env.configure(set().without_updates());
     env.init();
     let mut worker = env.start_streaming();
     insert_day(&mut env, "outbox_event", 1, 10);

@@ -135,6 +135,7 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
         "replication_factor",
         "rows_before_slot",
         "table_missing",
+        "updates_missing",
     ];
     let mended = [
         "idle_timeout",
@@ -185,6 +186,7 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
 
     // The remaining findings need a configuration change and `init --from-now`.
     configure(&mut env, &tables[..7]);
+    env.configure(set().without_updates()); // `bare` has no primary key
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
     assert_findings(&env, &arguments, &["replication_factor"]);
 }
