@@ -22,7 +22,6 @@ use self::stage::{ManualEnv, OutputTrigger, TABLE};
 use crate::support::blocks::{PagePart, parts_without};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, ROOT, no_row_filters};
-use crate::support::test_env::OUTBOX;
 
 /// The commands that this test does not run, as (page, program, count).
 const NOT_RUN: &[(&str, &str, usize)] = &[
@@ -349,7 +348,6 @@ fn prepare_section(
         }
         ("docs/operations.md", "Operations") => stage.reset(""),
         ("docs/changes.md", "Changes to the database") => stage.reset(PARTITIONED),
-        ("docs/committed-rows.md", "Rows that change before their commit") => stage.reset(OUTBOX),
         ("docs/recovery.md", "Recovery") => stage.set_up(TABLE),
         _ => {}
     }
