@@ -449,8 +449,7 @@ fn a_publication_recreated_under_load_halts_the_worker() {
 }
 
 /// Changes the publication and reverts the change, with rows in between that are never streamed.
-fn changed_and_back(there: &str, back: &str) {
-    let mut env = TestEnv::new();
+fn changed_and_back(mut env: TestEnv, there: &str, back: &str) {
     // Both changes happen between two checks of the publication.
     env.configure(set().worker("position_interval_ms = 600000"));
     let mut worker = streaming(&mut env);
@@ -482,15 +481,20 @@ fn changed_and_back(there: &str, back: &str) {
 
 #[apply(test)]
 fn a_publication_change_reverted_between_two_checks_halts_the_worker() {
+    let mut env = TestEnv::new();
+    // With updates, the worker would notice this change before it publishes a later event.
+    env.configure(set().without_updates());
     changed_and_back(
+        env,
         "ALTER PUBLICATION $P SET (publish = 'update')",
-        "ALTER PUBLICATION $P SET (publish = 'insert, update')",
+        "ALTER PUBLICATION $P SET (publish = 'insert')",
     );
 }
 
 #[apply(test)]
 fn a_table_removed_and_added_between_two_checks_halts_the_worker() {
     changed_and_back(
+        TestEnv::new(),
         "ALTER PUBLICATION $P DROP TABLE outbox_event",
         "ALTER PUBLICATION $P ADD TABLE outbox_event",
     );

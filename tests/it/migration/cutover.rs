@@ -1505,6 +1505,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         &[],
     );
     env.sql(poller::TABLES);
+    env.configure(set().without_updates()); // those tables have no primary key
     let configure = |env: &mut TestEnv, table: &str| {
         env.configure(set().outbox(format!(
             "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
@@ -1530,6 +1531,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
             assert!(found.contains("\"unfenceable\""), "{table}: {found}");
         }
     }
+    env.settings.updates.clear();
     configure(&mut env, "outbox_event");
     env.configure(set().postgres("row_filter = true"));
     env.assert_usage_error(

@@ -192,7 +192,7 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
     let mut env = TestEnv::with(
         shared_postgres(),
         shared_kafka(),
-        "CREATE TABLE outbox_event (event_id int, order_id int, revision int, event_type int, payload int)",
+        "CREATE TABLE outbox_event (event_id int PRIMARY KEY, order_id int, revision int, event_type int, payload int)",
         &[],
     );
     dry(
