@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-/// The size of a page. A buffer with a very small limit has smaller ones.
-const PAGE_BYTES_MAX: usize = 4096;
+/// The size of a page. Smaller ones slow down a long run of inserts, and larger ones slow down updates
+/// in random order. A buffer with a very small limit has smaller ones.
+const PAGE_BYTES_MAX: usize = 16 << 10;
 const PAGE_BYTES_MIN: usize = 64;
 /// The number of pages that stay allocated between transactions.
 const PAGES_KEPT: usize = 16;
