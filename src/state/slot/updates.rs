@@ -13,7 +13,7 @@ use crate::core::updates::{WaitingOptions, WaitingRows};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::slot::read_slot;
+use crate::postgres::catalog::slot::{database, read_slot};
 use crate::postgres::catalog::updates::{PublicationUse, unsuitable_table};
 use crate::state::audit::SlotOrigin;
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
@@ -68,7 +68,7 @@ impl UpdateFacts {
             Intent::AdoptConnector => facts.wish = Wish::of(config, true),
             Intent::Continue | Intent::Recover => {
                 facts.wish = wish(client, config).await?;
-                facts.stream = match stream(client, slot, facts.has_updates()).await? {
+                facts.stream = match stream(client, slot, facts.publication.as_ref()).await? {
                     Stream::BacklogWithoutUpdates if intent == Intent::Recover => Stream::New,
                     stream => stream,
                 };
@@ -90,9 +90,16 @@ impl UpdateFacts {
     }
 }
 
-async fn stream(client: &impl Query, slot: &str, has_updates: bool) -> Result<Stream> {
+async fn stream(
+    client: &impl Query,
+    slot: &str,
+    publication: Option<&PublicationUse>,
+) -> Result<Stream> {
     let Some(row) = position::read_to_migrate(client, slot).await? else {
-        let has_backlog = !has_updates && read_slot(client, slot).await?.is_some();
+        // Other checks report a slot of another database, and one without its publication.
+        let here = database(client).await?;
+        let has_backlog = publication.is_some_and(|it| !it.has_updates)
+            && (read_slot(client, slot).await?).is_some_and(|it| it.database == Some(here));
         return Ok(Stream::new(has_backlog));
     };
     let had_updates = row.descriptor.has_updates();

@@ -163,7 +163,7 @@ impl UpdateFacts {
         self.stream == Stream::WithoutUpdates
     }
 
-    pub(super) fn has_updates(&self) -> bool {
+    fn has_updates(&self) -> bool {
         self.publication.as_ref().is_some_and(|it| it.has_updates)
     }
 
