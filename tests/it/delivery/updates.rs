@@ -9,7 +9,7 @@ use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, no_conda, no_row_filters};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::unpublishable::wait_for_parked;
 use crate::support::worker::Worker;
 
@@ -183,6 +183,7 @@ fn the_committed_values_decide_the_topic_and_fill_a_dead_letter() {
 #[apply(test)]
 fn a_recovery_finds_the_rows_of_the_old_slot_by_their_committed_values() {
     let mut env = with_key();
+    env.exempt(POSITIONS, "a recovery replaces the slot");
     env.init();
     env.sql("INSERT INTO outbox (id, payload) VALUES ('0', '{}'); UPDATE outbox SET id = '1', payload = 'committed'");
     let publication = env.publication.clone();
@@ -408,6 +409,7 @@ fn a_publication_with_another_table_is_not_given_updates() {
 #[apply(test)]
 fn a_stream_without_updates_recovers_by_itself_and_warns() {
     let mut env = with_tables(servers::shared_postgres(), "CREATE TABLE outbox ($COLUMNS)");
+    env.exempt(POSITIONS, "a recovery replaces the slot");
     env.configure(set().postgres("updates = false"));
     env.init();
     env.configure(set().postgres("").worker(AUTOMATIC));
@@ -466,6 +468,7 @@ fn halted_after_a_dropped_key() -> TestEnv {
 #[apply(test)]
 fn a_worker_halts_when_its_publication_loses_updates_until_they_are_restored() {
     let mut env = halted_after_a_dropped_key();
+    env.exempt(POSITIONS, "a recovery replaces the slot");
     assert_refuses(&mut env, &["recover"], "no primary key");
     assert_refuses(
         &mut env,
@@ -495,6 +498,7 @@ fn the_setting_ends_the_halt_for_lost_updates() {
 #[apply(test)]
 fn updates_that_were_off_for_a_time_halt_the_worker_only_if_a_new_row_lacks_one() {
     let mut env = with_key();
+    env.exempt(POSITIONS, "a recovery replaces the slot");
     env.init();
     write(&mut env, "0");
     let alter = format!(
@@ -535,6 +539,7 @@ fn updates_that_were_off_for_a_time_halt_the_worker_only_if_a_new_row_lacks_one(
 #[apply(test)]
 fn an_update_that_cannot_be_matched_halts_the_worker_before_its_transaction() {
     let mut env = with_key();
+    env.exempt(POSITIONS, "a recovery replaces the slot");
     env.init();
     let mut worker = env.start_streaming();
     write(&mut env, "0");
@@ -636,6 +641,7 @@ fn peek_shows_the_committed_values() {
 #[apply(test)]
 fn a_recovery_turns_off_the_updates_that_make_statements_fail_only_with_the_setting() {
     let mut env = with_key();
+    env.exempt(POSITIONS, "a recovery replaces the slot");
     env.configure(set().worker(AUTOMATIC));
     env.init();
     env.drop_slot();
