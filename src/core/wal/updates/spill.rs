@@ -53,12 +53,14 @@ struct Frame {
     bytes: Vec<u8>,
 }
 
-/// Page `n` is cached in frame `n % frames_max`, so the file is used only once the length exceeds
+/// Page `n` is cached in frame `n % frames_usable`, so the file is used only once the length exceeds
 /// the limit.
 pub(super) struct SpillBuffer {
     file: Box<dyn SpillFile>,
     frames: Vec<Frame>,
     frames_max: u64,
+    /// The number of frames that may be used now, which is lower after [`Self::flush`].
+    frames_usable: u64,
     page_bytes: u64,
     len: u64,
 }
@@ -67,10 +69,12 @@ impl SpillBuffer {
     /// Creates a buffer whose pages in memory take at most `limit` bytes.
     pub(super) fn new(limit: usize, file: Box<dyn SpillFile>) -> Self {
         let page_bytes = (limit / PAGES_KEPT).clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX);
+        let frames_max = (limit / page_bytes).max(1) as u64;
         SpillBuffer {
             file,
             frames: Vec::new(),
-            frames_max: (limit / page_bytes).max(1) as u64,
+            frames_max,
+            frames_usable: frames_max,
             page_bytes: page_bytes as u64,
             len: 0,
         }
@@ -157,12 +161,15 @@ impl SpillBuffer {
         self.write(at, words.map(u64::to_ne_bytes).as_flattened())
     }
 
-    /// Ensures that reading needs no more room in the file.
+    /// Ensures that reading needs no more room in the file. If the file is in use, this also frees most
+    /// of the memory, which the events in flight need next.
     pub(super) fn flush(&mut self) -> Result<(), SpillError> {
         if self.has_spilled() {
             for frame in &mut self.frames {
                 frame.store(&mut *self.file)?;
             }
+            self.frames.clear();
+            self.frames_usable = self.frames_max.min(PAGES_KEPT as u64);
         }
         Ok(())
     }
@@ -176,7 +183,7 @@ impl SpillBuffer {
         for (page, frame) in (0..).zip(&mut self.frames) {
             (frame.page, frame.is_dirty) = (page, false);
         }
-        self.len = 0;
+        (self.len, self.frames_usable) = (0, self.frames_max);
     }
 
     fn has_spilled(&self) -> bool {
@@ -187,7 +194,7 @@ impl SpillBuffer {
     #[inline]
     fn load(&mut self, at: u64) -> Result<(&mut Frame, usize), SpillError> {
         let page = at / self.page_bytes;
-        let place = (page % self.frames_max) as usize;
+        let place = (page % self.frames_usable) as usize;
         if place >= self.frames.len() {
             self.frames.resize_with(place + 1, Frame::default);
         }
