@@ -123,6 +123,9 @@ impl Queue {
 
     /// Returns an Insert message with a row's present values.
     pub(super) fn values(&mut self, row: &Entry) -> Result<Vec<u8>, SpillError> {
+        if row.version == row.at {
+            return self.message(row);
+        }
         let version = self.entry(row.version)?;
         self.message(&version)
     }

@@ -2,12 +2,15 @@
 
 use std::ops::Range;
 
-/// The size of a page. Smaller ones slow down a long run of inserts, and larger ones slow down updates
-/// in random order. A buffer with a very small limit has smaller ones.
+/// The size of a page. Smaller ones slow down a long run of inserts. A buffer with a very small limit
+/// has smaller ones.
 const PAGE_BYTES_MAX: usize = 16 << 10;
 const PAGE_BYTES_MIN: usize = 64;
 /// The number of pages that stay allocated between transactions.
 const PAGES_KEPT: usize = 16;
+/// How often in a row a frame is asked for the same page of the file before it loads that page. Updates in
+/// random order need only a few bytes of each page, which are cheaper to read and write in the file.
+const REQUESTS_TO_LOAD: u32 = 8;
 
 /// Says why a [`SpillFile`] could not be written or read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +54,8 @@ struct Frame {
     /// Whether the file lacks the page's present contents.
     is_dirty: bool,
     bytes: Vec<u8>,
+    /// The last other page that the frame was asked for, and how often in a row.
+    requested: (u64, u32),
 }
 
 /// Page `n` is cached in frame `n % frames_usable`, so the file is used only once the length exceeds
@@ -87,10 +92,14 @@ impl SpillBuffer {
     /// Overwrites the bytes from `at` on. The buffer grows if they extend beyond its end.
     fn write(&mut self, mut at: u64, mut bytes: &[u8]) -> Result<(), SpillError> {
         while !bytes.is_empty() {
-            let (frame, offset) = self.load(at)?;
-            let (part, rest) = bytes.split_at(bytes.len().min(frame.bytes.len() - offset));
-            frame.bytes[offset..][..part.len()].copy_from_slice(part);
-            frame.is_dirty = true;
+            let range = self.within_page(at, bytes.len());
+            let (part, rest) = bytes.split_at(range.len());
+            if let Some(frame) = self.frame(at)? {
+                frame.bytes[range].copy_from_slice(part);
+                frame.is_dirty = true;
+            } else {
+                self.file.write_at(at, part)?;
+            }
             (at, bytes) = (at + part.len() as u64, rest);
             self.len = self.len.max(at);
         }
@@ -139,9 +148,12 @@ impl SpillBuffer {
 
     fn read(&mut self, mut at: u64, mut bytes: &mut [u8]) -> Result<(), SpillError> {
         while !bytes.is_empty() {
-            let (frame, offset) = self.load(at)?;
-            let (part, rest) = bytes.split_at_mut(bytes.len().min(frame.bytes.len() - offset));
-            part.copy_from_slice(&frame.bytes[offset..][..part.len()]);
+            let range = self.within_page(at, bytes.len());
+            let (part, rest) = bytes.split_at_mut(range.len());
+            match self.frame(at)? {
+                Some(frame) => part.copy_from_slice(&frame.bytes[range]),
+                None => self.file.read_at(at, part)?,
+            }
             (at, bytes) = (at + part.len() as u64, rest);
         }
         Ok(())
@@ -190,9 +202,15 @@ impl SpillBuffer {
         self.len > self.frames_max * self.page_bytes
     }
 
-    /// Returns the frame that has the byte at `at`, and that byte's offset in it.
+    /// Returns the part of its page that `len` bytes from `at` on occupy.
+    fn within_page(&self, at: u64, len: usize) -> Range<usize> {
+        let offset = (at % self.page_bytes) as usize;
+        offset..(offset + len).min(self.page_bytes as usize)
+    }
+
+    /// Returns the frame that has the byte at `at`, or `None` if its page stays in the file.
     #[inline]
-    fn load(&mut self, at: u64) -> Result<(&mut Frame, usize), SpillError> {
+    fn frame(&mut self, at: u64) -> Result<Option<&mut Frame>, SpillError> {
         let page = at / self.page_bytes;
         let place = (page % self.frames_usable) as usize;
         if place >= self.frames.len() {
@@ -200,18 +218,29 @@ impl SpillBuffer {
         }
         let (frame, start) = (&mut self.frames[place], page * self.page_bytes);
         if frame.page != page || frame.bytes.is_empty() {
+            let is_in_file = start < self.len;
+            if is_in_file && frame.request(page) < REQUESTS_TO_LOAD {
+                return Ok(None);
+            }
             frame.store(&mut *self.file)?;
             frame.bytes.resize(self.page_bytes as usize, 0);
-            if start < self.len {
+            if is_in_file {
                 self.file.read_at(start, &mut frame.bytes)?;
             }
             frame.page = page;
         }
-        Ok((frame, (at - start) as usize))
+        Ok(Some(frame))
     }
 }
 
 impl Frame {
+    /// Counts a request for a page that the frame does not have, and returns how many came in a row.
+    fn request(&mut self, page: u64) -> u32 {
+        let (last, count) = self.requested;
+        self.requested = (page, if last == page { count + 1 } else { 1 });
+        self.requested.1
+    }
+
     fn store(&mut self, file: &mut dyn SpillFile) -> Result<(), SpillError> {
         if self.is_dirty {
             file.write_at(self.page * self.bytes.len() as u64, &self.bytes)?;
