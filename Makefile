@@ -19,7 +19,7 @@ help:
 	@echo 'make torture SOAK=minutes            check that one worker does not grow while its servers keep failing'
 	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]'
 	@echo '                                     measure memory use for one large transaction, or for a Kafka outage'
-	@echo 'make bench [QUICK=1] [ONLY=path]     benchmark against pg_recvlogical and Debezium (under two hours)'
+	@echo 'make bench [QUICK=1] [ONLY=path]     benchmark against Debezium and a bare producer (about an hour)'
 	@echo 'make bench-instructions              compare instruction counts in the core with the recorded ones'
 	@echo 'make dist                            build a tarball and a Debian package in target/dist, and test them on Debian 11'
 	@echo 'make image                           build the container image, and test it against real servers'

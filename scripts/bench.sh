@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 features=$(scripts/cargo-features.sh)
 if [ -z "${OUTBOX_TAILER_PROGRAM:-}" ]; then
-    cargo build --quiet --release --features "$features"
+    cargo build --quiet --release --features "$features,bare-producer"
     OUTBOX_TAILER_PROGRAM=$(realpath "${CARGO_TARGET_DIR:-target}/release/outbox-tailer")
     export OUTBOX_TAILER_PROGRAM
 fi

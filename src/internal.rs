@@ -3,6 +3,8 @@
 pub use crate::check::tables::default_partition;
 pub use crate::cli::program::main;
 pub use crate::error::{ErrorKind, Result};
+#[cfg(feature = "bare-producer")]
+pub use crate::kafka::producer::bare::{BareEvent, publish_bare};
 pub use crate::kafka::producer::transactions::transactional_id;
 pub use crate::kafka::registry::avro::compile as compile_avro;
 pub use crate::kafka::registry::{RegistryClient, RegistryError, RegistryErrorKind};

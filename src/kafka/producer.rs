@@ -13,7 +13,10 @@
 //! - `health`, `probe`, [`statistics`]: diagnose it. `fenced`: detects a broker that is cut off from the
 //!   controller. `stranding`: detects a client that is cut off from the brokers. `silent`: finds
 //!   the broker that does not answer.
+//! - `bare`: the sender without a worker, for the benchmark.
 
+#[cfg(feature = "bare-producer")]
+pub(crate) mod bare;
 pub(crate) mod commits;
 pub(super) mod connections;
 pub(super) mod delivery_errors;

@@ -163,6 +163,13 @@ impl Sender {
         })
     }
 
+    #[cfg(feature = "bare-producer")]
+    pub(super) fn commit_without_witness(&self) -> PendingCommit {
+        self.call(COMMIT_FAILED, |decisions| {
+            decisions.begin_commit(self.shared.now()).is_some()
+        })
+    }
+
     pub(super) fn abort(&self) -> PendingCommit {
         self.call(ABORT_FAILED, |decisions| {
             decisions.abort();

@@ -1,60 +1,38 @@
-//! The least that any relay must do: a producer that publishes each row which `pg_recvlogical`
-//! writes to a pipe. It is the reference for latency. It stores no position and does not wait for
-//! commits, so it is neither safe nor a competitor.
+//! `pg_recvlogical ... | bare-producer CONFIG`: the least that any relay must do, which is the
+//! reference for latency. It hands each inserted row to the built-in sender, and does not even wait
+//! for the row's commit. It is a program of its own, so that it is optimized like the worker.
 
-use std::io::{self, BufRead, BufReader};
-use std::process::ChildStdout;
+use std::io::{self, BufRead};
+use std::path::PathBuf;
 
-use rdkafka::ClientConfig;
-use rdkafka::message::{Header, OwnedHeaders};
-use rdkafka::producer::{BaseRecord, DefaultProducerContext, ThreadedProducer};
+use outbox_tailer::internal::config::{self, Overrides};
+use outbox_tailer::internal::{BareEvent, Result, publish_bare};
 
-use crate::support::oracle::Topic;
-
-pub struct BareProducer {
-    producer: ThreadedProducer<DefaultProducerContext>,
-    topic: String,
-}
-
-impl BareProducer {
-    pub fn new(topic: &Topic) -> Self {
-        let producer = ClientConfig::new()
-            .set("bootstrap.servers", &topic.brokers)
-            .set("enable.idempotence", "true") // implies acks=all
-            .set("linger.ms", "0")
-            .create()
-            .unwrap();
-        BareProducer {
-            producer,
-            topic: topic.name.clone(),
-        }
-    }
-
-    /// Publishes rows until the pipe is closed.
-    pub fn publish(&self, output: ChildStdout) {
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let file = PathBuf::from(std::env::args_os().nth(1).expect("a configuration file"));
+    let config = config::load(Some(&file), std::iter::empty(), &Overrides::default())?;
+    let (events, received) = tokio::sync::mpsc::unbounded_channel();
+    std::thread::spawn(move || {
         let mut messages = Messages {
-            input: BufReader::new(output),
+            input: io::stdin().lock(),
             in_stream: false,
         };
         while let Ok(row) = messages.next_row() {
-            let [id, key, revision, event_type, payload] = &row[..] else {
-                panic!("not an outbox row: {row:?}");
-            };
-            let headers = [
+            let [id, key, revision, event_type, value] = row.try_into().expect("an outbox row");
+            let headers = vec![
                 ("id", id),
                 ("eventType", event_type),
                 ("revision", revision),
             ];
-            let headers = headers
-                .into_iter()
-                .fold(OwnedHeaders::new(), |all, (key, value)| {
-                    let value = Some(value);
-                    all.insert(Header { key, value })
-                });
-            let record = BaseRecord::to(&self.topic).key(key).payload(payload);
-            self.producer.send(record.headers(headers)).unwrap();
+            let _ = events.send(BareEvent {
+                key,
+                value,
+                headers,
+            });
         }
-    }
+    });
+    publish_bare(&config, received).await
 }
 
 /// Splits the output of `pg_recvlogical` into pgoutput messages. It writes a newline after each

@@ -1,13 +1,12 @@
 //! `make bench`: each contender drains the same WAL. Further experiments measure latency, batch
 //! jobs, interruptions, a cluster and the commands that read stored events. The results go to
 //! `target/bench/`: `results.json`, `targets.txt`, and copies of the manual's pages with the new
-//! figures.
+//! figures; see [`report`].
 //!
 //! Under `cargo test`, it only checks that the harness works, with a small backlog.
 
 mod arrivals;
 mod backlog;
-mod bare;
 mod connect;
 mod contenders;
 mod discard;
@@ -54,7 +53,6 @@ use contenders::Transport::{self, Tls};
 use figures::Figure;
 use plan::{Entry, Plan, once, repeated};
 use ratio::Ratio;
-use report::Results;
 use site::BenchEnv;
 use stored::Stored;
 use support::servers;
@@ -100,6 +98,7 @@ fn bench(plan: &Plan) -> ExitCode {
         plan,
         site: &site,
         about,
+        was_cold: false,
         began: Instant::now(),
         figures: Vec::new(),
     };
@@ -119,9 +118,14 @@ fn bench(plan: &Plan) -> ExitCode {
         println!("{line}");
     }
     println!("wrote the results to {}", plan.output.display());
-    if plan.only.is_empty() && readme::rows(&Results(&run.figures)).is_empty() {
-        eprintln!("a figure of the README's comparison is missing");
-        return ExitCode::FAILURE;
+    if plan.only.is_empty() && !plan.quick {
+        let minutes = run.began.elapsed().as_secs().div_ceil(60);
+        let about = format!("{} It took {minutes} min.", run.about);
+        if let Err(why) = report::write_comparison(&plan.output, &run.figures, &about, run.was_cold)
+        {
+            eprintln!("wrote neither Benchmarks nor the README: {why}");
+            return ExitCode::FAILURE;
+        }
     }
     exit_code(&run.figures)
 }
@@ -130,8 +134,10 @@ fn bench(plan: &Plan) -> ExitCode {
 struct Run<'a> {
     plan: &'a Plan,
     site: &'a BenchEnv,
-    /// The versions, the machine, and any warm-up that has reached its time limit.
+    /// The versions and the machine.
     about: String,
+    /// Whether a warm-up has reached its time limit.
+    was_cold: bool,
     began: Instant,
     figures: Vec<Figure>,
 }
@@ -230,7 +236,7 @@ impl Run<'_> {
     fn batch_jobs(&mut self) {
         let (plan, site) = (self.plan, self.site);
         for job in neighbour::JOBS {
-            let entries = [Bare, Tailer, Debezium].map(|contender| once(Tls, contender));
+            let entries = [Bare, Tailer].map(|contender| once(Tls, contender));
             self.rounds("batch", job.0, &entries, |entry| {
                 neighbour::neighbour(entry.contender, job, plan.events * 5, site)
             });
@@ -239,7 +245,7 @@ impl Run<'_> {
 
     fn interruptions(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        let entries = [once(Tls, Tailer), once(Tls, Debezium)];
+        let entries = [once(Tls, Tailer)];
         self.rounds("startup", latency::FIRST_MESSAGE, &entries, |entry| {
             latency::start_up(entry.contender, if plan.quick { 1 } else { 3 }, site)
         });
@@ -355,9 +361,7 @@ impl Run<'_> {
     /// keeps them.
     fn add(&mut self, rounds: &[Figure]) {
         self.figures.push(Figure::of_rounds(rounds));
-        let minutes = self.began.elapsed().as_secs().div_ceil(60);
-        let about = format!("{} It took {minutes} min.", self.about);
-        report::write(&self.plan.output, &self.figures, &about);
+        report::write(&self.plan.output, &self.figures);
     }
 
     /// Runs one experiment, and turns a panic into a failed result so that the other runs continue.
@@ -446,6 +450,9 @@ fn check() -> ExitCode {
     for name in ["lost", "inverted", "repeats"] {
         assert!(worker[name] == 0 && bare[name] == 0, "{name}: {text}");
     }
+    let cold = report::write_comparison(&plan.output, &[], "", true);
+    assert_eq!(cold, Err("a JVM was not warm"));
+    assert!(!plan.output.join("benchmarks.md").exists());
     // A run that loses an event fails the whole benchmark.
     let mut lossy = Figure::default();
     lossy.count(Counts {

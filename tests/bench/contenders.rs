@@ -32,8 +32,10 @@ pub enum Contender {
     Floor,
     /// A client that neither decrypts nor parses the stream; see [`crate::discard`].
     Discard,
-    /// `pg_recvlogical` with streamed transactions, piped into a producer; see [`crate::bare`].
+    /// `pg_recvlogical` with streamed transactions, piped into the program `bare-producer`.
     Bare,
+    /// The same with Kafka transactions.
+    BareOnce,
     /// The worker with its default settings, so `init` chooses the sender.
     Tailer,
     /// The same again. Its ratio to [`Contender::Tailer`] shows the noise.
@@ -82,10 +84,15 @@ impl Contender {
         matches!(
             self,
             Contender::TailerOnce
+                | Contender::BareOnce
                 | Contender::LibrdkafkaOnce
                 | Contender::BuiltinOnce
                 | Contender::DebeziumOnce
         )
+    }
+
+    pub fn is_bare(self) -> bool {
+        matches!(self, Contender::Bare | Contender::BareOnce)
     }
 
     pub fn is_debezium(self) -> bool {
@@ -115,6 +122,7 @@ impl Contender {
             Contender::JavaProducer => "java-producer",
             Contender::Discard => "discarding-reader",
             Contender::Bare => "bare-producer",
+            Contender::BareOnce => "bare-producer-exactly-once",
             Contender::Debezium => "debezium",
             Contender::DebeziumOnce => "debezium-exactly-once",
             Contender::Poller => "poller",
@@ -175,7 +183,9 @@ impl Job<'_> {
                 command.args(["--endpos", &self.backlog.end.to_string()]);
                 command
             }
-            Contender::Bare => self.pg_recvlogical("-", &["proto_version=2", "streaming=on"]),
+            Contender::Bare | Contender::BareOnce => {
+                self.pg_recvlogical("-", &["proto_version=2", "streaming=on"])
+            }
             Contender::Discard => unreachable!("it runs in this process"),
             Contender::Debezium => {
                 let file = folder.join("connector.properties");
@@ -207,6 +217,16 @@ impl Job<'_> {
             }
         };
         self.in_namespace(command)
+    }
+
+    /// Returns the command that publishes the output of `pg_recvlogical`. It is from the worker's build.
+    pub fn bare_producer(&self, contender: Contender, folder: &Path) -> Command {
+        let config = self.configure(contender, folder);
+        let worker = worker::program(&config, &[]);
+        let program = Path::new(worker.get_program()).with_file_name("bare-producer");
+        let mut command = Command::new(program);
+        command.arg(config);
+        command
     }
 
     fn in_namespace(&self, command: Command) -> Command {

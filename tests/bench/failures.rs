@@ -1,11 +1,11 @@
 //! Measures how long events wait while one of three brokers fails. All contenders stream at the same
-//! time, so that they meet the same elections.
+//! time, so that they meet the same elections. Debezium is left out, because a restarted broker is not warm.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Run;
-use crate::contenders::Contender::{Baseline, Builtin, Debezium, Tailer};
+use crate::contenders::Contender::{Baseline, Builtin, Tailer};
 use crate::figures::Figure;
 use crate::lane::{self, Lane};
 use crate::latency::{LIGHT, Load};
@@ -26,7 +26,7 @@ const BROKER_TIMEOUTS: [&str; 3] = [
     "broker.heartbeat.interval.ms=2000",
     "replica.lag.time.max.ms=30000",
 ];
-/// It exceeds the Java producer's `request.timeout.ms`, so each contender has to get away by itself.
+/// It exceeds the default `request.timeout.ms`, so each contender has to get away by itself.
 const FREEZE: Duration = Duration::from_secs(35);
 /// The time for which events are written before and after a failure.
 const MARGIN: Duration = Duration::from_secs(2);
@@ -51,11 +51,7 @@ struct Cluster {
 
 impl Run<'_> {
     pub(crate) fn broker_failures(&mut self) {
-        let entries = self.select(
-            "failures",
-            "*",
-            &over_tls(&[Tailer, Builtin, Debezium, Baseline]),
-        );
+        let entries = self.select("failures", "*", &over_tls(&[Tailer, Builtin, Baseline]));
         if entries.is_empty() {
             return;
         }

@@ -170,7 +170,6 @@ impl Lane {
     pub fn measure_stall(&mut self, schedule: &Schedule) -> Figure {
         let ended_sessions = |lane: &Self| lane.process.log().matches("session ended").count();
         let (sessions, duplicates) = (ended_sessions(self), self.tally.counts().duplicates);
-        let walsender = self.bench.backlog.walsender(&self.bench.slot);
         std::thread::scope(|scope| schedule.write(scope, &self.bench.backlog));
         let commits = schedule
             .committed
@@ -184,9 +183,7 @@ impl Lane {
                 .filter_map(|(commit, times)| Some(times?.0 - commit)),
         );
         let stall_ms = waits.iter().max().map(|micros| *micros as f64 / 1e3);
-        // Debezium logs only errors, so only a new walsender shows its restart.
-        let has_reconnected = self.bench.backlog.walsender(&self.bench.slot) != walsender;
-        let restarts = (ended_sessions(self) - sessions).max(has_reconnected.into());
+        let restarts = ended_sessions(self) - sessions;
         let mut figure = Figure {
             events: written as u64,
             // `Figure::of_rounds` takes the median of the first, and the maximum of the second.

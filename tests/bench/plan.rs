@@ -1,4 +1,4 @@
-//! Selects the runs and their sizes. The defaults give every figure in `docs/benchmarks.md` within two hours.
+//! Selects the runs and their sizes. The defaults give every figure in `docs/benchmarks.md` in about an hour.
 //!
 //! | variable | effect |
 //! |---|---|
@@ -13,8 +13,8 @@
 //! | `ALL=1` | adds the [`EXTRAS`]; `ONLY` adds those that it names |
 //!
 //! The progress output shows the CPU time that the host gave to other guests as `stolen`. Repeat a
-//! part in which it exceeds 3 %. It shows the JIT compilers' share as `compilers`, and prints `NOT WARM`
-//! if a warm-up reaches its time limit.
+//! part in which it exceeds 3 %. It shows the JIT compilers' share as `compilers`. If a warm-up reaches
+//! its time limit, it prints `NOT WARM`, and the run writes no comparison with Debezium.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,14 +29,14 @@ const EXTRAS: &[&str] = &[
     "model",
     "formats",
     "pool/tls",
-    "cluster/tls/18_partitions_busy",
-    "cluster/tls/36_partitions_busy",
     "cluster/tls/*/outbox-tailer-librdkafka-exactly-once",
     "latency/tls/*/outbox-tailer-librdkafka-exactly-once",
     "drain/tls/*/outbox-tailer-librdkafka-exactly-once",
+    "latency/tls/*/outbox-tailer-builtin",
     "latency/tls/oltp",
     "latency/tls/5000_per_s",
     "latency/tls/*/outbox-tailer-one-producer",
+    "drain/tls/*/outbox-tailer-builtin",
     "drain/unix",
     "drain/veth",
     "drain/remote",
@@ -51,6 +51,7 @@ const EXTRAS: &[&str] = &[
     "drain/tls/*/discarding-reader",
     "drain/tls/*/pg_recvlogical",
     "batch/tls/no_events",
+    "batch/tls/*/bare-producer",
     "kill/tls/*/outbox-tailer-exactly-once",
     "stored/tls/small",
     "stored/tls/stream",
@@ -145,10 +146,10 @@ impl Plan {
             quick,
             all: number("ALL").is_some_and(|n| n != 0),
             rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 3 }),
-            short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 7 }),
+            short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 11 }),
             events: number("EVENTS").unwrap_or(if quick { 25_000 } else { 250_000 }),
-            spare_rate_per_s: number("SPARE_RATE").unwrap_or(300),
-            saturating_rate_per_s: number("SATURATING_RATE").unwrap_or(1_000),
+            spare_rate_per_s: number("SPARE_RATE").unwrap_or(800),
+            saturating_rate_per_s: number("SATURATING_RATE").unwrap_or(1_500),
             warm_up_limit: Duration::from_secs(warm_up_s),
             only: text("ONLY")
                 .unwrap_or_default()

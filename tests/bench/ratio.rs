@@ -40,6 +40,12 @@ impl Ratio {
         })
     }
 
+    /// Formats the ratio for a table of the manual.
+    pub fn cell(self) -> String {
+        let tie = if self.is_tie() { ", a tie" } else { "" };
+        format!("{self}{tie}")
+    }
+
     /// Returns whether the difference is small, or the rounds do not establish it.
     pub fn is_tie(self) -> bool {
         let includes_one = |(low, high)| (low..=high).contains(&1.0);

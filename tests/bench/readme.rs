@@ -5,13 +5,12 @@ use crate::figures::Measure;
 use crate::ratio::Ratio;
 use crate::report::{Results, cell};
 
-pub const HEADINGS: &str = "measurement | outbox-tailer | Debezium";
+pub const HEADINGS: &str = "measurement | outbox-tailer | Debezium | ratio";
 
 const AT_LEAST_ONCE: [Contender; 2] = [Tailer, Debezium];
 const EXACTLY_ONCE: [Contender; 2] = [TailerOnce, DebeziumOnce];
 const ONE_BROKER: &str = "latency/tls/1000_per_s";
-const BUSY: &str = "cluster/tls/72_partitions_busy";
-const SATURATED: &str = "cluster/tls/72_partitions_saturated";
+const CLUSTER: &str = "cluster/tls/busy";
 
 struct Row {
     label: &'static str,
@@ -21,7 +20,7 @@ struct Row {
     measure: Measure,
 }
 
-const ROWS: [Row; 8] = [
+const ROWS: [Row; 5] = [
     Row {
         label: "a backlog of small transactions, events/s",
         workload: "drain/tls/single",
@@ -39,11 +38,8 @@ const ROWS: [Row; 8] = [
         ONE_BROKER,
         AT_LEAST_ONCE,
     ),
-    latency("the same, exactly once, ms", ONE_BROKER, EXACTLY_ONCE),
-    latency("on three busy brokers, ms", BUSY, AT_LEAST_ONCE),
-    latency("the same, exactly once, ms", BUSY, EXACTLY_ONCE),
-    latency("on three saturated brokers, ms", SATURATED, AT_LEAST_ONCE),
-    latency("the same, exactly once, ms", SATURATED, EXACTLY_ONCE),
+    latency("on three brokers, ms", CLUSTER, AT_LEAST_ONCE),
+    latency("the same, exactly once, ms", CLUSTER, EXACTLY_ONCE),
 ];
 
 const fn latency(label: &'static str, workload: &'static str, contenders: [Contender; 2]) -> Row {
@@ -60,10 +56,9 @@ impl Row {
         let result = |one: Contender| results.get(&format!("{}/{}", self.workload, one.name()));
         let [own, debezium] = self.contenders.map(result);
         let (own, debezium) = (own?, debezium?);
-        let is_tie = Ratio::of(own, debezium, self.measure)?.is_tie();
-        let tie = if is_tie { ", a tie" } else { "" };
+        let ratio = Ratio::of(own, debezium, self.measure)?.cell();
         let [own, debezium] = [own, debezium].map(|figure| cell((self.measure)(figure), 1));
-        Some(format!("{} | {own}{tie} | {debezium}", self.label))
+        Some(format!("{} | {own} | {debezium} | {ratio}", self.label))
     }
 }
 

@@ -2,10 +2,11 @@
 //!
 //! In those pages, each table stands between `<!-- NAME -->` and `<!-- end -->`. A table is
 //! replaced only if the run has a result for it. `<!-- about -->` holds the commit and the machine.
+//! Only a whole run with warm JVMs writes Benchmarks and the README, so that they never mix runs.
 
 use std::path::Path;
 
-use crate::figures::Figure;
+use crate::figures::{Figure, Measure};
 use crate::plan::is_extra;
 use crate::ratio::Ratio;
 use crate::support::servers::ROOT;
@@ -19,19 +20,18 @@ type Tables = &'static [(&'static str, &'static str, Table)];
 const BENCHMARKS: Tables = &[
     (
         "drain",
-        "backlog | contender | events/s | CPU µs/event | peak MB",
+        "backlog | contender | events/s | ratio to Debezium | CPU µs/event | peak MB",
         drain,
     ),
-    ("latency", "contender | p50 ms | ratio", latency),
     (
-        "cluster",
-        "brokers | events/s | contender | p50 ms | ratio | p99 ms | Produce requests/event",
-        cluster,
+        "latency",
+        "contender | p50 ms | ratio to Debezium | ratio to the bare producer",
+        latency,
     ),
     (
-        "partitions",
-        "partitions per broker | contender | ratio",
-        partitions,
+        "cluster",
+        "brokers | contender | p50 ms | ratio to Debezium | ratio to the bare producer | p99 ms | Produce requests/event",
+        cluster,
     ),
     (
         "costs",
@@ -64,27 +64,51 @@ const ARCHITECTURE: Tables = &[
 
 const README: Tables = &[("comparison", readme::HEADINGS, readme::rows)];
 
-pub fn write(folder: &Path, figures: &[Figure], about: &str) {
+/// Writes the results so far, and removes the comparison of an earlier run.
+pub fn write(folder: &Path, figures: &[Figure]) {
     std::fs::create_dir_all(folder).unwrap();
-    let put = |name: &str, text: String| std::fs::write(folder.join(name), text).unwrap();
     let json = serde_json::to_string_pretty(figures).unwrap();
-    put("results.json", json + "\n");
-    put("targets.txt", targets::lines(figures).join("\n") + "\n");
-    let page = |path: &str, tables: Tables| {
-        let mut page = std::fs::read_to_string(Path::new(ROOT).join(path)).unwrap();
-        for (name, headings, rows) in tables {
-            replace_table(&mut page, name, headings, &rows(&Results(figures)));
-        }
-        page
-    };
-    let mut benchmarks = page("docs/benchmarks.md", BENCHMARKS);
+    let targets = targets::lines(figures).join("\n");
+    let architecture = page("docs/architecture.md", ARCHITECTURE, figures);
+    for (name, text) in [
+        ("results.json", json + "\n"),
+        ("targets.txt", targets + "\n"),
+        ("architecture.md", architecture),
+    ] {
+        std::fs::write(folder.join(name), text).unwrap();
+    }
+    for name in ["benchmarks.md", "README.md"] {
+        let _ = std::fs::remove_file(folder.join(name));
+    }
+}
+
+/// Writes the pages that compare the worker with Debezium, or returns why the run does not allow that.
+pub fn write_comparison(
+    folder: &Path,
+    figures: &[Figure],
+    about: &str,
+    was_cold: bool,
+) -> Result<(), &'static str> {
+    if was_cold {
+        return Err("a JVM was not warm");
+    }
+    if readme::rows(&Results(figures)).is_empty() {
+        return Err("a figure of the README's comparison is missing");
+    }
+    let mut benchmarks = page("docs/benchmarks.md", BENCHMARKS, figures);
     replace(&mut benchmarks, "about", &format!("{about}\n"));
-    put("benchmarks.md", benchmarks);
-    put(
-        "architecture.md",
-        page("docs/architecture.md", ARCHITECTURE),
-    );
-    put("README.md", page("README.md", README));
+    std::fs::write(folder.join("benchmarks.md"), benchmarks).unwrap();
+    std::fs::write(folder.join("README.md"), page("README.md", README, figures)).unwrap();
+    Ok(())
+}
+
+/// Returns a page of the manual with the new figures in its tables.
+fn page(path: &str, tables: Tables, figures: &[Figure]) -> String {
+    let mut page = std::fs::read_to_string(Path::new(ROOT).join(path)).unwrap();
+    for (name, headings, rows) in tables {
+        replace_table(&mut page, name, headings, &rows(&Results(figures)));
+    }
+    page
 }
 
 fn replace(page: &mut String, name: &str, content: &str) {
@@ -109,17 +133,28 @@ impl Results<'_> {
         self.0.iter().find(|f| f.key() == key && f.failed.is_none())
     }
 
-    /// Compares a worker's median latency with Debezium's, and the control's with the worker's.
-    fn ratio(&self, own: &Figure) -> String {
-        let other = match own.contender.as_str() {
-            "control" => "outbox-tailer",
-            name if !name.starts_with("outbox-tailer") => return "–".to_owned(),
-            name if name.ends_with("exactly-once") => "debezium-exactly-once",
-            _ => "debezium",
+    /// Compares a worker with the `other` contender that has the same delivery and the same rounds.
+    fn ratio(&self, own: &Figure, other: &str, measure: Measure) -> String {
+        let is_worker = own.contender.starts_with("outbox-tailer") || own.contender == "control";
+        let delivery = match own.contender.ends_with("-exactly-once") {
+            true => "-exactly-once",
+            false => "",
         };
-        let other = self.get(&format!("{}/tls/{}/{other}", own.experiment, own.workload));
-        let ratio = other.and_then(|other| Ratio::of(own, other, |f| f.p50_ms));
-        ratio.map_or("–".to_owned(), |ratio| ratio.to_string())
+        let (experiment, transport, workload) = (&own.experiment, &own.transport, &own.workload);
+        let key = format!("{experiment}/{transport}/{workload}/{other}{delivery}");
+        let other = self.get(&key).filter(|_| is_worker);
+        let ratio = other.and_then(|other| Ratio::of(own, other, measure));
+        ratio.map_or("–".to_owned(), Ratio::cell)
+    }
+
+    /// Returns the contender, its median latency, and the ratios of that.
+    fn latency_cells(&self, own: &Figure) -> Vec<String> {
+        vec![
+            name(own),
+            cell(own.p50_ms, 1),
+            self.ratio(own, "debezium", |f| f.p50_ms),
+            self.ratio(own, "bare-producer", |f| f.p50_ms),
+        ]
     }
 
     /// Returns a row for each result of an experiment. `cells` returns `None` to omit one. The baseline
@@ -164,42 +199,20 @@ fn name(figure: &Figure) -> String {
     }
 }
 
-/// Returns "busy" or "saturated" for a result on the cluster.
-fn cluster_load(figure: &Figure) -> Option<&str> {
-    Some(figure.workload.split_once("_partitions_")?.1)
-}
-
 fn cluster(results: &Results<'_>) -> Vec<String> {
     results.reported_rows("cluster", |f| {
-        Some(vec![
-            f.workload.strip_prefix("72_partitions_")?.to_owned(),
-            cell(f.rate_per_s, 0),
-            name(f),
-            cell(f.p50_ms, 1),
-            results.ratio(f),
-            cell(f.p99_ms, 1),
-            cell(f.requests_per_event, 2),
-        ])
-    })
-}
-
-fn partitions(results: &Results<'_>) -> Vec<String> {
-    results.rows("cluster", |f| {
-        let count: u32 = f
-            .workload
-            .strip_suffix("_partitions_saturated")?
-            .parse()
-            .ok()?;
-        let is_sender = f.contender.ends_with("librdkafka") || f.contender.ends_with("builtin");
-        is_sender.then(|| vec![(count / 3).to_string(), name(f), results.ratio(f)])
+        let mut cells = results.latency_cells(f);
+        cells.insert(0, f.workload.clone());
+        cells.extend([cell(f.p99_ms, 1), cell(f.requests_per_event, 2)]);
+        Some(cells)
     })
 }
 
 fn phases(results: &Results<'_>) -> Vec<String> {
     let cells = |f: &Figure| {
-        let load = match cluster_load(f) {
-            Some(load) => format!("three {load} brokers"),
-            None => "one broker".to_owned(),
+        let load = match f.experiment.as_str() {
+            "cluster" => format!("three {} brokers", f.workload),
+            _ => "one broker".to_owned(),
         };
         let times = f.phases_ms.iter().map(|ms| cell(Some(*ms), 1));
         (!f.phases_ms.is_empty()).then(|| [load].into_iter().chain(times).collect())
@@ -238,6 +251,7 @@ fn drain(results: &Results<'_>) -> Vec<String> {
             },
             name(f),
             cell(f.events_per_s, 0),
+            results.ratio(f, "debezium", |f| f.events_per_s),
             cell(f.cpu_us_per_event, 1),
             cell(f.megabytes(), 1),
         ])
@@ -245,9 +259,7 @@ fn drain(results: &Results<'_>) -> Vec<String> {
 }
 
 fn latency(results: &Results<'_>) -> Vec<String> {
-    results.reported_rows("latency", |f| {
-        Some(vec![name(f), cell(f.p50_ms, 1), results.ratio(f)])
-    })
+    results.reported_rows("latency", |f| Some(results.latency_cells(f)))
 }
 
 fn costs(results: &Results<'_>) -> Vec<String> {

@@ -4,8 +4,9 @@
 use crate::Run;
 use crate::backlog::{self, Backlog, Workload};
 use crate::contenders::Contender::{
-    self, Bare, Baseline, Builtin, BuiltinOnce, Control, Debezium, DebeziumOnce, JavaProducer,
-    Librdkafka, LibrdkafkaOnce, Poller, Tailer, TailerOnce, TailerPool, TailerUnpooled,
+    self, Bare, BareOnce, Baseline, Builtin, BuiltinOnce, Control, Debezium, DebeziumOnce,
+    JavaProducer, Librdkafka, LibrdkafkaOnce, Poller, Tailer, TailerOnce, TailerPool,
+    TailerUnpooled,
 };
 use crate::contenders::Transport::{Remote, Tls};
 use crate::drain;
@@ -20,8 +21,7 @@ use crate::steady::Route;
 use crate::support::Defer;
 use crate::support::servers::Kafka;
 
-/// All contenders run with the first. The others show where librdkafka falls behind.
-const CLUSTER_PARTITIONS: [i32; 3] = [72, 36, 18];
+const CLUSTER_PARTITIONS: i32 = 72;
 const LARGEST_POOL_PARTITIONS: i32 = 300;
 /// The length of one step of a warm-up. The compilers work in bursts, which a short step would miss.
 const WARM_UP_STEP_S: u64 = 60;
@@ -39,56 +39,52 @@ impl Run<'_> {
         let (brokers, seconds) = (cluster[0].brokers(), self.plan.seconds(3));
         let broker_pids = Vec::from_iter(cluster.iter().map(|broker| broker.pid()));
         let mut requests = RequestCounter::attach(broker_pids.iter().copied());
-        for partitions in CLUSTER_PARTITIONS {
-            let route = Route {
-                brokers: &brokers,
-                partitions,
-                proxy: None,
-            };
-            let workloads = [
-                (self.plan.saturating_rate_per_s, "saturated"),
-                (self.plan.spare_rate_per_s, "busy"),
-            ]
-            .map(|(rate, load)| (rate, format!("{partitions}_partitions_{load}")));
-            let entries = over_tls(match partitions == CLUSTER_PARTITIONS[0] {
-                true => &[
-                    Tailer,
-                    Control,
-                    Librdkafka,
-                    Debezium,
-                    Baseline,
-                    TailerOnce,
-                    LibrdkafkaOnce,
-                    DebeziumOnce,
-                ],
-                false => &[Librdkafka, Builtin, Debezium],
-            });
-            let selected = workloads
-                .iter()
-                .flat_map(|(_, name)| self.select("cluster", name, &entries));
-            let selected = Vec::from_iter(selected);
-            let mut lanes = self.start_lanes("cluster", &selected, LIGHT, route);
-            let pids = pids_of(&broker_pids, &lanes);
-            for (rate, workload) in workloads {
-                if self.select("cluster", &workload, &entries).is_empty() {
-                    continue;
-                }
-                for lane in &mut lanes {
-                    lane.rate_per_s = rate;
-                }
-                self.warm_up_lanes("cluster", &workload, &mut lanes, &pids);
-                self.short_rounds("cluster", &workload, &entries, |entry| {
-                    let before = requests.total();
-                    let mut figure = alone(&mut lanes, entry.contender, |lane| {
-                        with_compiler_share(&pids, || lane.measure(seconds))
-                    });
-                    let sent = requests.total() - before;
-                    figure.requests_per_event = Some(sent as f64 / figure.events as f64);
-                    figure
-                });
+        let route = Route {
+            brokers: &brokers,
+            partitions: CLUSTER_PARTITIONS,
+            proxy: None,
+        };
+        let workloads = [
+            (self.plan.saturating_rate_per_s, "saturated"),
+            (self.plan.spare_rate_per_s, "busy"),
+        ];
+        let entries = over_tls(&[
+            Bare,
+            Tailer,
+            Control,
+            Librdkafka,
+            Debezium,
+            Baseline,
+            BareOnce,
+            TailerOnce,
+            LibrdkafkaOnce,
+            DebeziumOnce,
+        ]);
+        let selected = workloads
+            .iter()
+            .flat_map(|(_, name)| self.select("cluster", name, &entries));
+        let selected = Vec::from_iter(selected);
+        let mut lanes = self.start_lanes("cluster", &selected, LIGHT, route);
+        let pids = pids_of(&broker_pids, &lanes);
+        for (rate, workload) in workloads {
+            if self.select("cluster", workload, &entries).is_empty() {
+                continue;
             }
-            self.end_lanes("cluster", lanes);
+            for lane in &mut lanes {
+                lane.rate_per_s = rate;
+            }
+            self.warm_up_lanes("cluster", workload, &mut lanes, &pids);
+            self.short_rounds("cluster", workload, &entries, |entry| {
+                let before = requests.total();
+                let mut figure = alone(&mut lanes, entry.contender, |lane| {
+                    with_compiler_share(&pids, || lane.measure(seconds))
+                });
+                let sent = requests.total() - before;
+                figure.requests_per_event = Some(sent as f64 / figure.events as f64);
+                figure
+            });
         }
+        self.end_lanes("cluster", lanes);
     }
 
     /// Measures latency on one broker.

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::arrivals;
 use crate::backlog::{self, Backlog, Workload};
-use crate::bare::BareProducer;
 use crate::contenders::{Contender, Job, Running, Transport};
 use crate::figures::Figure;
 use crate::site::BenchEnv;
@@ -204,11 +203,12 @@ impl Bench {
 
     pub fn prepare(&self, contender: Contender, site: &BenchEnv) -> Ready {
         let folder = servers::folder(contender.name());
+        let job = self.job(site);
         Ready {
-            command: self.job(site).prepare(contender, &folder),
+            command: job.prepare(contender, &folder),
+            bare: (contender.is_bare()).then(|| job.bare_producer(contender, &folder)),
             folder,
             is_fed: contender == Contender::JavaProducer,
-            bare: (contender == Contender::Bare).then(|| BareProducer::new(&self.topic)),
         }
     }
 
@@ -247,7 +247,7 @@ pub struct Ready {
     /// Whether the command reads the events from its standard input.
     is_fed: bool,
     /// The producer that publishes the command's output.
-    bare: Option<BareProducer>,
+    bare: Option<Command>,
 }
 
 impl Ready {
@@ -255,11 +255,12 @@ impl Ready {
         if self.is_fed {
             return Running::fed(self.command, &self.folder);
         }
-        let Some(bare) = self.bare else {
+        let Some(mut bare) = self.bare else {
             return Running::start(self.command, &self.folder);
         };
         let (running, output) = Running::piped(self.command, &self.folder);
-        std::thread::spawn(move || bare.publish(output));
+        // It ends with its input. If it fails, it says why, and its events are counted as lost.
+        std::thread::spawn(move || bare.stdin(output).status());
         running
     }
 }

@@ -5,9 +5,9 @@ use std::fmt::Display;
 
 use self::Limit::{AtLeast, AtMost, Below};
 use crate::contenders::Contender::{
-    self, Baseline, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Librdkafka,
-    LibrdkafkaOnce, Tailer, TailerAvro, TailerMessages, TailerOnce, TailerPool, TailerTracing,
-    TailerUnpooled, TailerVerifying,
+    self, Bare, BareOnce, Baseline, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer,
+    Librdkafka, LibrdkafkaOnce, Tailer, TailerAvro, TailerMessages, TailerOnce, TailerPool,
+    TailerTracing, TailerUnpooled, TailerVerifying,
 };
 use crate::figures::{Figure, Measure};
 use crate::ratio::{NOISE, Ratio};
@@ -77,6 +77,7 @@ impl Targets<'_> {
         self.compare(own, MEMORY, Baseline, AtMost(upper));
         if matches!(own.experiment.as_str(), "latency" | "cluster") {
             self.compare(own, P50, Debezium, AtMost(0.5));
+            self.compare(own, P50, Bare, AtMost(1.2));
         }
     }
 
@@ -102,19 +103,12 @@ impl Targets<'_> {
     fn builtin(&mut self, own: &Figure) {
         let (lower, upper) = NOISE;
         match (own.experiment.as_str(), own.workload.as_str()) {
-            ("cluster", load) if load.ends_with("saturated") => {
-                self.compare(own, P50, Debezium, AtMost(1.0));
-                let requests: Named = ("requests/event", |f| f.requests_per_event);
-                self.compare(own, requests, Debezium, AtMost(1.5));
-            }
             ("latency", _) => {
                 self.compare(own, P50, Debezium, AtMost(0.7));
                 self.compare(own, P50, Tailer, AtMost(upper));
             }
             ("failures", _) => {
-                for other in [Tailer, Debezium] {
-                    self.compare(own, ("stall", |f| f.p50_ms), other, AtMost(upper));
-                }
+                self.compare(own, ("stall", |f| f.p50_ms), Tailer, AtMost(upper));
                 self.limit(
                     own,
                     ("duplicates", |f| Some(f.repeats? as f64)),
@@ -146,6 +140,7 @@ impl Targets<'_> {
 
     fn exactly_once(&mut self, own: &Figure) {
         self.compare(own, P50, DebeziumOnce, AtMost(0.5));
+        self.compare(own, P50, BareOnce, AtMost(1.2));
         self.compare(own, RATE, LibrdkafkaOnce, AtLeast(0.9));
     }
 

@@ -38,10 +38,7 @@ impl Run<'_> {
                     began.elapsed().as_secs(),
                     share * 100.0
                 );
-                if !is_warm {
-                    self.about +=
-                        &format!(" The JVMs were not warm for `{experiment}/{workload}`.");
-                }
+                self.was_cold |= !is_warm;
                 return;
             }
         }

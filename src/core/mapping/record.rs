@@ -90,7 +90,7 @@ impl<'a> Draft<'a> {
 
 impl Record<'_> {
     #[inline(always)] // runs for every event
-    fn count_batch_bytes(&self) -> usize {
+    pub(crate) fn count_batch_bytes(&self) -> usize {
         const BATCH_HEADER: usize = 61;
         let field = |bytes: Option<&[u8]>| {
             // Null has length -1, which takes one byte, as 0 does.

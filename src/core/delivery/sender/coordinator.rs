@@ -33,10 +33,7 @@ impl<R: Default> Sender<R> {
     /// Starts to commit, and returns the batch to which the caller appends the witness record. Nothing
     /// may be pushed until the commit is complete. Returns `None` if no transaction is open.
     pub fn commit(&mut self, witness_bytes: usize, now: Duration) -> Option<&mut R> {
-        let is_open = self.transaction.phase == Phase::Open && !self.is_closed;
-        let witness = self.transaction.witness.filter(|_| is_open)?;
-        self.transaction.phase = Phase::Witnessing;
-        self.transaction.commit_began = now;
+        let witness = self.begin_commit(now)?;
         let entry = Entry {
             seq: WITNESS,
             bytes: witness_bytes,
@@ -44,6 +41,15 @@ impl<R: Default> Sender<R> {
             since: now,
         };
         Some(self.queues.push(witness, entry))
+    }
+
+    /// Lets the open transaction end once its records are acknowledged. Returns the witness partition.
+    pub(crate) fn begin_commit(&mut self, now: Duration) -> Option<usize> {
+        let is_open = self.transaction.phase == Phase::Open && !self.is_closed;
+        let witness = self.transaction.witness.filter(|_| is_open)?;
+        self.transaction.phase = Phase::Witnessing;
+        self.transaction.commit_began = now;
+        Some(witness)
     }
 
     /// Closes the sender, and aborts the open transaction if that is safe.
