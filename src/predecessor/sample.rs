@@ -31,6 +31,9 @@ pub(crate) struct PublishedTable {
     /// Whether `is_delivered` is only an assumption, because the user has not said how the poller
     /// marks its rows.
     pub has_unknown_marks: bool,
+    /// Whether the predecessor reads a replication slot. It then publishes in commit order, so an older
+    /// row can still be in the slot when a newer one has its record.
+    pub has_slot: bool,
     /// Whether the table is read even if its topics have no records, to learn about its poller.
     pub(super) is_surveyed: bool,
     /// The columns whose stored values the WAL does not have at the INSERT. They are never suggested.
@@ -133,6 +136,7 @@ impl PublishedTable {
             named_topics: Vec::new(),
             is_delivered: is_delivered.to_owned(),
             has_unknown_marks: false,
+            has_slot: false,
             is_surveyed: false,
             late_columns: vec![POLLERS_COLUMN.to_owned()],
             columns: Vec::new(),

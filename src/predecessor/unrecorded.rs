@@ -203,7 +203,9 @@ impl<'a> TopicEvidence<'a> {
         let Window { edge, newest } = self.windows.get(ours.partition as usize)?.as_ref()?;
         let recency = Recency::of(table, row);
         let is_passed = || {
-            !self.has_deletes && (newest.as_ref()).is_some_and(|newest| newest.is_after(&recency))
+            !self.has_deletes
+                && !table.has_slot
+                && (newest.as_ref()).is_some_and(|newest| newest.is_after(&recency))
         };
         let was_delivered = !row.is_new && row.is_delivered.unwrap_or_else(is_passed);
         let is_in_window = recency.is_at_least(&self.oldest)

@@ -185,6 +185,7 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
     let published = |table| {
         let mut published = PublishedTable::new(table, is_delivered);
         published.has_unknown_marks = true;
+        published.has_slot = args.adopt_slot.is_some();
         published
     };
     let tables = ctx.config.tables.iter().map(published).collect();

@@ -97,6 +97,11 @@ fn prune(share: &Share) {
 
 /// Follows the manual until the copies are adopted.
 fn split(env: &mut TestEnv, mut alone: Worker) -> [Share; 2] {
+    split_around(env, |_| _ = alone.stop())
+}
+
+/// Works like [`split`], but `stop` ends the single worker.
+fn split_around(env: &mut TestEnv, stop: impl FnOnce(&mut TestEnv)) -> [Share; 2] {
     let [publications, wait, copy] = &statements(env)[..] else {
         panic!("the manual has three")
     };
@@ -106,7 +111,7 @@ fn split(env: &mut TestEnv, mut alone: Worker) -> [Share; 2] {
             .ok()
     });
     env.sql(wait);
-    alone.stop();
+    stop(env);
     eventually("the slot is released", || {
         env.client.batch_execute(copy).ok()
     });
@@ -117,6 +122,34 @@ fn split(env: &mut TestEnv, mut alone: Worker) -> [Share; 2] {
         assert!(adopted.stdout.contains(&origin), "{adopted:#?}");
     }
     shares
+}
+
+#[apply(test)]
+#[unless(no_row_filters)]
+fn a_row_that_is_still_in_the_slot_is_not_taken_for_a_skipped_one() {
+    let mut env = calm();
+    env.use_separate_publication();
+    env.init();
+    let mut alone = env.start_streaming();
+    let shares = split_around(&mut env, |env| {
+        insert(env);
+        let mut late = env.connect();
+        late.batch_execute(
+            "BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload)
+             SELECT n, 1, 'OrderPaid', '{}' FROM generate_series(1, 10) n",
+        )
+        .unwrap();
+        insert(env);
+        env.topic.wait_for_count(80);
+        alone.stop();
+        late.batch_execute("COMMIT").unwrap();
+    });
+    let workers = shares.each_ref().map(Share::streaming);
+    env.run_ok(&["drop", "--give-up-undelivered", &env.slot]);
+    assert_eq!(env.wait_delivered().0.len(), 90);
+    for mut worker in workers {
+        worker.stop();
+    }
 }
 
 #[apply(test)]
