@@ -200,7 +200,9 @@ impl Health {
             }
         }
         drop(status);
-        let is_idle = state.progress().in_flight_events() == 0 && pipeline.now() >= STUCK_AFTER;
+        // Rows that wait for their commit are not in flight, but can still fail like those of the last session.
+        let has_work = state.progress().in_flight_events() > 0 || state.relay.is_in_transaction();
+        let is_idle = !has_work && pipeline.now() >= STUCK_AFTER;
         if carry.blocked_reason.is_some()
             && !self.is_accepting
             && (pipeline.counters.acknowledged_events() > 0 || is_idle)
