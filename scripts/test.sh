@@ -201,7 +201,8 @@ essential() {
     without_servers
     suite "promises and commands on real servers" 5 server_tests essential
     if $has_conda; then
-        suite "torture" 4 torture KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
+        suite "torture with librdkafka" 3 torture KILLS=9 PG=2 BROKER=2 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
+        suite "torture with the built-in sender" 2 torture SENDER=builtin EXACTLY_ONCE=1 KILLS=9 PG=2 BROKER=1
     else
         skip "torture" "conda is not installed"
         suite "demo" 2 demo
@@ -269,8 +270,8 @@ long_share() {
             cargo check --quiet --locked --manifest-path fuzz/.package/Cargo.toml --target-dir target/fuzz
     fi
     local builtin=(SENDER=builtin KILLS=12 PG=2 BROKER=4 REQUESTS=2)
-    if is_mine 4; then suite "torture with the built-in sender" 4 torture "${builtin[@]}"; fi
-    if is_mine 5; then suite "torture with the built-in sender, exactly once" 4 torture "${builtin[@]}" EXACTLY_ONCE=1; fi
+    if is_mine 4; then suite "longer torture with the built-in sender" 4 torture "${builtin[@]}"; fi
+    if is_mine 5; then suite "longer torture with the built-in sender, exactly once" 4 torture "${builtin[@]}" EXACTLY_ONCE=1; fi
 }
 
 features=$(scripts/cargo-features.sh),real-servers

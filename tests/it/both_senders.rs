@@ -1,6 +1,26 @@
-//! The tests that have a second trial, `NAME::builtin`, with `kafka.sender = "builtin"`.
+//! Chooses the sender of each test, and the tests that have a second trial with the other sender. That
+//! trial is named `NAME::builtin` or `NAME::librdkafka`.
 
-/// The beginnings of their full names.
+use crate::support::sender::Sender;
+
+/// Parts of the names of the tests of `exactly_once`. They begin with the built-in sender, because a
+/// new stream with that delivery gets it.
+const BUILTIN_FIRST: &[&str] = &[
+    "exactly_once",
+    "kafka_transaction",
+    "a_witness_record_behind_an_open_transaction",
+    "prefixes_change_in_the_middle_of_a_transaction",
+    "recover_aborts_the_transaction_of_a_killed_worker",
+];
+
+/// The modules whose tests need librdkafka, or choose their senders themselves.
+const ABOUT_SENDERS: &[&str] = &[
+    "delivery::pool::",
+    "delivery::sender_choice::",
+    "delivery::senders::",
+];
+
+/// The beginnings of the full names of the tests that have a second trial.
 const SELECTED: &[&str] = &[
     "delivery::error_causes::",
     "delivery::exactly_once::",
@@ -81,11 +101,20 @@ const EXCEPTIONS: &[&str] = &[
 ];
 
 /// The second trials of `make test`. All others are in the shards of the pre-release tests.
-pub const ESSENTIAL: [&str; 3] = [
+pub const ESSENTIAL: [&str; 2] = [
     "a_steady_stream_meets_the_delivery_guarantees",
     "kills_at_random_moments_lose_and_reorder_nothing",
-    "kills_under_load_cause_no_duplicates",
 ];
+
+/// Returns the sender of a test's first trial, and that of its second one.
+pub fn in_order(name: &str) -> [Sender; 2] {
+    let is_builtin_first = BUILTIN_FIRST.iter().any(|part| name.contains(part))
+        && !ABOUT_SENDERS.iter().any(|start| name.starts_with(start));
+    match is_builtin_first {
+        true => [Sender::Builtin, Sender::Librdkafka],
+        false => [Sender::Librdkafka, Sender::Builtin],
+    }
+}
 
 pub fn includes(name: &str) -> bool {
     SELECTED.iter().any(|start| name.starts_with(start))
@@ -94,7 +123,15 @@ pub fn includes(name: &str) -> bool {
 
 /// Fails if a renamed test has left an entry without effect.
 pub fn assert_entries_match(names: &[String]) {
-    for entry in SELECTED.iter().chain(EXCEPTIONS).chain(&ESSENTIAL) {
+    for entry in [
+        BUILTIN_FIRST,
+        ABOUT_SENDERS,
+        SELECTED,
+        EXCEPTIONS,
+        &ESSENTIAL,
+    ]
+    .concat()
+    {
         let is_used = names.iter().any(|name| name.contains(entry));
         assert!(is_used, "no test matches {entry} in both_senders.rs");
     }

@@ -7,8 +7,8 @@
 //! tests. Variants, large volumes and other server versions are
 //! marked `#[before_release]`. They run with `OUTBOX_SHARD=k/n`, or when a filter names them.
 //!
-//! The tests in [`both_senders`] have a second trial, which the filter `::builtin` selects.
-//! `OUTBOX_PART=builtin` selects those of the default tests, and `OUTBOX_PART=builtin-long` the others.
+//! The tests in [`both_senders`] have a second trial, with the other sender. `OUTBOX_PART=builtin` selects
+//! the default tests' trials with the built-in sender, and `OUTBOX_PART=builtin-long` those of the others.
 //!
 //! Every test that runs a worker ends with the same checks, except for any that its injected fault
 //! makes meaningless:
@@ -37,7 +37,8 @@ struct Test {
     name: &'static str,
     run: fn(),
     before_release: bool,
-    sender: Sender,
+    /// Whether this is the test's second trial.
+    is_second: bool,
     /// A function, with its name, that returns why the test cannot run on this machine.
     unless: Option<(&'static str, Missing)>,
 }
@@ -64,7 +65,7 @@ macro_rules! test {
                 name: stringify!($name),
                 run: $name,
                 before_release: $before_release,
-                sender: $crate::support::sender::Sender::Librdkafka,
+                is_second: false,
                 unless: test!(unless $($missing)?),
             }
         }
@@ -120,25 +121,34 @@ impl Test {
         let second = registered()
             .filter(|test| both_senders::includes(&test.full_name()))
             .map(|test| Test {
-                sender: Sender::Builtin,
+                is_second: true,
                 ..test
             });
         Vec::from_iter(registered().chain(second)).leak()
     }
 
     fn full_name(&self) -> String {
-        let module = self.module.split_once("::").unwrap().1;
-        let suffix = if self.is_second() { "::builtin" } else { "" };
-        format!("{module}::{}{suffix}", self.name)
+        let suffix = match self.sender() {
+            _ if !self.is_second => "",
+            Sender::Builtin => "::builtin",
+            _ => "::librdkafka",
+        };
+        self.path() + suffix
     }
 
-    fn is_second(&self) -> bool {
-        self.sender == Sender::Builtin
+    /// Returns the name with its modules, which is the same in both trials.
+    fn path(&self) -> String {
+        let module = self.module.split_once("::").unwrap().1;
+        format!("{module}::{}", self.name)
+    }
+
+    fn sender(&self) -> Sender {
+        both_senders::in_order(&self.path())[usize::from(self.is_second)]
     }
 
     /// Returns whether it runs in the shards, and not by default.
     fn is_long(&self) -> bool {
-        self.before_release || self.is_second() && !both_senders::ESSENTIAL.contains(&self.name)
+        self.before_release || self.is_second && !both_senders::ESSENTIAL.contains(&self.name)
     }
 
     /// Returns whether the name matches one of the alternatives in a filter such as `a|b`.
@@ -191,8 +201,8 @@ fn main() {
         None => !test.is_long(),
         Some("essential") => !test.is_long() && essential.contains(&test.name),
         Some("rest") => !test.is_long() && !essential.contains(&test.name),
-        Some("builtin") => test.is_second() && !test.before_release,
-        Some("builtin-long") => test.is_second() && test.before_release,
+        Some("builtin") => test.sender() == Sender::Builtin && !test.before_release,
+        Some("builtin-long") => test.sender() == Sender::Builtin && test.before_release,
         Some(other) => {
             panic!("OUTBOX_PART is essential, rest, builtin or builtin-long, not {other}")
         }
@@ -288,7 +298,7 @@ fn trial(test: &'static Test, is_parallel: bool) -> Trial {
     Trial::ignorable_test(test.full_name(), move || {
         let began = Instant::now();
         support::timeouts::take_timed_out(); // clears the flag of the previous test
-        let output = test.sender.run(|| catch_unwind(test.run));
+        let output = test.sender().run(|| catch_unwind(test.run));
         support::servers::end_lease();
         DURATIONS
             .lock()
