@@ -16,7 +16,7 @@ use crate::state::slot::updates::{Decision, Intent, UpdateFacts};
 
 const CHANGE: &str = "change whether the publication includes updates";
 
-/// Returns what is to be done about the updates, or fails if the command must not continue. Call this
+/// Returns the decision about the updates, or fails if the command must not continue. Call this
 /// before changing anything.
 pub(crate) async fn require(ctx: &Context<'_>, intent: Intent) -> Result<Decision> {
     (UpdateFacts::read(ctx.client(), ctx.config, intent).await?).require()
@@ -59,7 +59,7 @@ impl Switch {
     }
 
     /// Returns the change that keeps the UPDATE statements of the tables of `config` working as they
-    /// join, or fails if the user has not allowed it. It is made in a shared publication too, whose
+    /// join, or fails if the user has not allowed it. It applies to a shared publication too, whose
     /// other workers then examine it.
     pub(super) async fn for_new_tables(
         client: &impl Query,

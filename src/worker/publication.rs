@@ -93,7 +93,7 @@ pub(super) async fn check(
     Ok(accepted)
 }
 
-/// What the WAL has since the slot's position, and pgoutput omits.
+/// The changes since the slot's position that are in the WAL, and that pgoutput omits.
 #[apply(from_row)]
 struct Missed {
     rows: i64,
@@ -155,7 +155,7 @@ const WRITERS_TIMEOUT: Duration = Duration::from_secs(1);
 const SET_SCAN_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // the query returns no text
 const RESET_SCAN_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF8'";
 
-/// What a change of the publication might have kept from the stream.
+/// The changes that an altered publication might have kept from the stream.
 enum Excluded {
     Nothing,
     Rows,

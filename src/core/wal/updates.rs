@@ -9,7 +9,7 @@
 //! ones must go through [`streaming`](super::streaming) first.
 //!
 //! `identity` decides which key a row has, and `index` finds the row by it. `queue` stores both in a
-//! buffer of `spill`, which keeps what exceeds the memory limit in a file.
+//! buffer of `spill`, which keeps the part beyond the memory limit in a file.
 
 pub(super) mod identity;
 mod index;

@@ -17,7 +17,7 @@ const PARTITIONS_SHOWN: usize = 100;
 /// `$1` and `$2` name the outbox tables, which need not be in the publication yet.
 ///
 /// A partition does not inherit its table's replica identity. Its part of the table's primary key can
-/// be a mere unique constraint, beside another primary key or none. The last column is the identity
+/// be only a unique constraint, with another primary key or none. The last column is the identity
 /// that such a partition needs.
 const UNSUITABLE: &str = "
 WITH RECURSIVE tree AS (
@@ -89,7 +89,7 @@ WHERE (published.pubname = $1 OR (published.schema, published.name) IN (SELECT *
       AND (leaf.relreplident = 'f' OR attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]))))
 ORDER BY 1 LIMIT 20";
 
-/// What a publication publishes, and whether the role may change that.
+/// A publication's operations and tables, and whether the role may change them.
 #[apply(from_row)]
 pub(crate) struct PublicationUse {
     pub name: String,

@@ -1,4 +1,4 @@
-//! Decides whether a slot's stream has [updates](crate::core::updates), and what a command does if it
+//! Decides whether a slot's stream has [updates](crate::core::updates), and whether a command continues if it
 //! cannot have them. Every command, `check` and `status` take their answer from [`UpdateFacts::decide`].
 
 mod decision;
@@ -20,7 +20,7 @@ use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema;
 use crate::state::slot::position;
 
-/// What a command is about to do with the slot.
+/// A command's plan for the slot.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Intent {
     /// It streams from the slot if that exists, and otherwise creates it.

@@ -407,6 +407,65 @@ fn a_publication_with_another_table_is_not_given_updates() {
 }
 
 #[apply(test)]
+fn a_publication_of_another_role_gets_updates_only_from_its_owner() {
+    let mut env = with_key();
+    let (role, database) = (format!("setup_{}", env.database), &env.database);
+    env.sql(&format!(
+        "CREATE ROLE {role} LOGIN REPLICATION; GRANT CREATE ON DATABASE {database} TO {role};
+         ALTER TABLE outbox OWNER TO {role};
+         CREATE PUBLICATION {} FOR TABLE outbox WITH (publish = 'insert')",
+        env.publication
+    ));
+    env.log_in_as(&role);
+    assert_refuses(&mut env, &["init"], "belongs to another role");
+    let missing = finding(&env, "init", "updates_missing").unwrap();
+    env.sql(&fix_of(&missing));
+    assert!(has_updates(&mut env));
+    env.run_ok(&["init"]);
+}
+
+#[apply(test)]
+fn a_slot_whose_events_lack_updates_is_adopted_only_with_the_setting() {
+    let mut env = with_key();
+    let slot = env.slot.clone();
+    env.sql(&format!(
+        "CREATE PUBLICATION {} FOR TABLE outbox WITH (publish = 'insert')",
+        env.publication
+    ));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+    ));
+    write(&mut env, "a");
+    let adopt = ["init", "--adopt-slot", &slot];
+    assert_refuses(&mut env, &adopt, "did not include updates");
+    env.configure(set().postgres("updates = false"));
+    env.run_ok(&adopt);
+    assert!(!has_updates(&mut env));
+}
+
+#[apply(test)]
+fn a_handover_is_not_accepted_for_a_table_that_has_lost_its_key() {
+    let mut env = with_key();
+    env.exempt(POSITIONS, "a handover replaces the slot");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.run_ok(&["handover", "--seal", "--wait", "100"]);
+    worker.wait_for_refusal("sealed");
+    worker.stop();
+    env.drop_slot();
+    write(&mut env, "a");
+    env.sql("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
+    let accept = ["handover", "--accept", "--wait", "100"];
+    assert_refuses(&mut env, &accept, "no primary key");
+    env.sql("ALTER TABLE outbox ADD PRIMARY KEY (id)");
+    env.run_ok(&accept);
+    let mut worker = env.start_streaming();
+    write(&mut env, "b");
+    assert_eq!(records(&env, 2), ["a k committed", "b k committed"]);
+    worker.stop();
+}
+
+#[apply(test)]
 fn a_stream_without_updates_recovers_by_itself_and_warns() {
     let mut env = with_tables(servers::shared_postgres(), "CREATE TABLE outbox ($COLUMNS)");
     env.exempt(POSITIONS, "a recovery replaces the slot");

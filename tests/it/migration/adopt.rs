@@ -372,6 +372,7 @@ fn a_connector_becomes_a_configuration_file() {
     );
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(!created.stdout.contains("S3cr3t") && !text.contains("S3cr3t"));
+    assert!(text.contains("\nupdates = false"), "{text}");
     let dry = worker::run_in(&[], &["adopt", &connector, "--dry-run"]);
     assert!(dry.stderr.contains("compared no records"), "{dry:#?}");
     let again = worker::run_in(&[], &write);

@@ -41,7 +41,7 @@ pub(super) struct Entry {
     lsn: u64,
     /// The offset of the entry with the row's present values, which is `at` until an update.
     version: u64,
-    /// What the index had for the row's key before it had this row.
+    /// The holder of the row's key in the index before this row.
     pub shadowed: u64,
 }
 
@@ -136,7 +136,7 @@ impl Queue {
         self.store(row)
     }
 
-    /// Returns what the relay must read for an entry.
+    /// Returns an entry in the form that the relay reads.
     pub(super) fn release(&mut self, entry: &Entry) -> Result<Released, SpillError> {
         match entry.kind {
             Kind::Row | Kind::Message => {

@@ -22,7 +22,7 @@ pub struct SpillError(pub String);
 pub trait SpillFile: Send + Sync {
     /// Stores `bytes` at this offset, which can be beyond the end.
     fn write_at(&mut self, at: u64, bytes: &[u8]) -> Result<(), SpillError>;
-    /// Fills `bytes` with what was written at this offset.
+    /// Fills `bytes` from this offset on.
     fn read_at(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), SpillError>;
     /// Discards the contents, and frees their space.
     fn discard(&mut self);

@@ -26,7 +26,7 @@ impl Wish {
     }
 }
 
-/// What the slot has streamed so far.
+/// The slot's history.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Stream {
     New,
