@@ -50,6 +50,7 @@ use crate::state::undelivered::quarantine;
 
 mod assessment;
 mod automatic;
+mod baseline;
 mod compaction;
 mod deliveries;
 mod evidence;
@@ -73,6 +74,7 @@ mod uncertain;
 mod withheld;
 
 use assessment::{Assessment, Doubt, declined};
+use baseline::Baseline;
 use evidence::Examination;
 use progress::ProgressTracker;
 use report::{AUDITED_GAPS, LostMessages};
@@ -245,6 +247,7 @@ async fn replace_slot(
     }
     interruptible(rows.store_forks(client)).await?;
     interruptible(sender.publish(rows, &transaction, &mut report)).await?;
+    let baseline = interruptible(Baseline::read(rows, &transaction)).await?;
     for table in rows.tables.iter().filter(|_| moves_entries) {
         if let Some(former) = plan.former_table(&now, &table.name) {
             move_not_streamed(&transaction, ctx.slot_name(), former, table.oid).await?;
@@ -274,6 +277,7 @@ async fn replace_slot(
         .replication
         .timeline_history(temporary.system.timeline)
         .await?;
+    interruptible(baseline.narrow(rows, &transaction)).await?;
     // Check the rows that were committed since the first pass.
     let mut examination = Examination {
         rows,

@@ -51,6 +51,9 @@ pub(super) struct OutboxRows<'a> {
     pub events: Deliveries,
     pub skips: Skips<'a>,
     pub withheld: WithheldRows,
+    /// By table OID, the SQL condition for the keys that can still have a missing event. Without one,
+    /// any key can.
+    pub key_conditions: BTreeMap<u32, String>,
     /// The topics to which the unproven events are routed.
     pub topics: BTreeSet<String>,
     /// The partition count that the partitioner has used so far, by topic.
@@ -99,6 +102,7 @@ impl<'a> OutboxRows<'a> {
             events: Deliveries::default(),
             skips: Skips::new(&plan.args.skip, config.tables.len()),
             withheld: WithheldRows::default(),
+            key_conditions: BTreeMap::new(),
             topics: BTreeSet::new(),
             recorded_partitions: plan
                 .row
@@ -205,8 +209,12 @@ impl<'a> OutboxRows<'a> {
             | Standing::Acknowledged => false,
         });
         let unproven = self.withheld.correct(table, unproven, &is_covered);
-        match &self.plan.backlog {
+        let unproven = match &self.plan.backlog {
             Some(backlog) => format!("{unproven} AND {}", backlog.condition),
+            None => unproven,
+        };
+        match self.key_conditions.get(&table.oid) {
+            Some(has_key) => format!("({unproven}) AND {has_key}"),
             None => unproven,
         }
     }

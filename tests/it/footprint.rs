@@ -19,7 +19,7 @@
 //! | dead rows in the worker's tables besides the position row, with 50 active partitions | 2 a second | 0.8 |
 //! | pages of those tables read for each position write, after eight hours of an open snapshot | 100 | about 40, at ten writes a second |
 //! | bytes that `prune` sends for each further range of pages or batch of rows, with 10,000 dead letters | 10 kB | 2.7 kB |
-//! | reads of each missing row by `recover`, not counting those that stay in PostgreSQL | 3 | 3 |
+//! | reads of each missing row by `recover`, not counting those that stay in PostgreSQL | 2 | 2 |
 //! | alarms, and rows left unpruned | none | none |
 //!
 //! The first and the last limit also hold after a new column, a GRANT, batched updates, a change of leaders, and another producer's transactions.

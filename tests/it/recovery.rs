@@ -25,6 +25,7 @@ use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{env_number, eventually};
 
 mod automatic;
+mod baseline;
 mod deletes;
 mod doubts;
 mod filters;

@@ -10,9 +10,9 @@ use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 const KEYS: u64 = 100;
 const REVISIONS: u64 = 5;
 
-/// A recovery reads a row to search for its record, to publish it, and in the new slot's snapshot.
+/// A recovery reads a row to search for its record, and to publish it.
 #[apply(test)]
-fn a_recovery_reads_each_missing_row_three_times() {
+fn a_recovery_reads_each_missing_row_twice() {
     let postgres = Arc::new(statements::logging_server());
     let mut env = TestEnv::on(postgres, servers::shared_kafka());
     env.exempt(EVENTS, "only the reads are of interest");
@@ -29,5 +29,5 @@ fn a_recovery_reads_each_missing_row_three_times() {
     env.run_ok(&["recover", "--wait", "100"]);
     let statements = statements::parse(&env.postgres.log()[log_start..]);
     let rows: u64 = statements.iter().map(|s| s.returned_rows).sum();
-    assert_eq!(rows / (KEYS * REVISIONS), 3, "{rows} rows");
+    assert_eq!(rows / (KEYS * REVISIONS), 2, "{rows} rows");
 }

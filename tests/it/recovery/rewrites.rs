@@ -15,12 +15,12 @@ use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 const REWRITE: &str = "ALTER TABLE outbox_event ALTER event_type TYPE varchar(20)";
-const PARTITIONED: &str = "CREATE TABLE outbox_event (
+pub(super) const PARTITIONED: &str = "CREATE TABLE outbox_event (
     event_id uuid DEFAULT gen_random_uuid(), order_id bigint, revision bigint, event_type text, payload jsonb,
     PRIMARY KEY (order_id, revision)) PARTITION BY LIST (order_id);
     CREATE TABLE others PARTITION OF outbox_event DEFAULT";
 
-fn environment(tables: &str) -> TestEnv {
+pub(super) fn environment(tables: &str) -> TestEnv {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let mut env = eager(TestEnv::with(server, servers::shared_kafka(), tables, &[]));
     env.exempt(EVENTS, "the events are published from the table");
@@ -29,7 +29,7 @@ fn environment(tables: &str) -> TestEnv {
 }
 
 /// Begins a transaction, and returns it with the condition on `pg_locks` for those who wait for it.
-fn begin(env: &TestEnv) -> (Client, String) {
+pub(super) fn begin(env: &TestEnv) -> (Client, String) {
     let mut client = env.connect();
     client.batch_execute("BEGIN").unwrap();
     let row = client.query_one("SELECT pg_current_xact_id()::xid::text", &[]);
@@ -37,7 +37,7 @@ fn begin(env: &TestEnv) -> (Client, String) {
     (client, format!("transactionid::text = '{xid}'"))
 }
 
-fn wait_until_blocked(env: &mut TestEnv, lock: &str) {
+pub(super) fn wait_until_blocked(env: &mut TestEnv, lock: &str) {
     let waits = format!("SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND {lock})");
     eventually(lock, || env.value::<bool>(&waits).then_some(()));
 }
