@@ -468,13 +468,17 @@ fn may_be_published(
 ) -> [String; 3] {
     let is_passed = position::is_older_than_position(&rows.config.postgres.slot);
     let own = rewritten.iter().filter(|heap| heap.root == table.oid);
-    let changes = json!(BTreeMap::from_iter(
-        own.map(|heap| (heap.oid, heap.changed_by))
-    ));
-    let precedes_change = is_older(
-        "r",
-        format!("('{changes}'::jsonb->>r.tableoid::text)::bigint + 1"),
-    );
+    let changes = BTreeMap::from_iter(own.map(|heap| (heap.oid, heap.changed_by)));
+    // PostgreSQL would look up each row even in an empty object.
+    let precedes_change = if changes.is_empty() {
+        "false".to_owned()
+    } else {
+        let changes = json!(changes);
+        is_older(
+            "r",
+            format!("('{changes}'::jsonb->>r.tableoid::text)::bigint + 1"),
+        )
+    };
     // Rows that a watermark still covers show that a rewrite has kept `xmin`, as VACUUM FULL does.
     let is_rewritten = format!(
         "CASE WHEN {precedes_change}
