@@ -62,7 +62,7 @@ torture:
 		COPIED_SLOTS='$(COPIED_SLOTS)' SOAK='$(SOAK)' ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
 
 bench:
-	@QUICK='$(QUICK)' ALL='$(ALL)' BASELINE='$(BASELINE)' ONLY='$(ONLY)' EVENTS='$(EVENTS)' ROUNDS='$(ROUNDS)' SPARE_RATE='$(SPARE_RATE)' SATURATING_RATE='$(SATURATING_RATE)' scripts/bench.sh
+	@QUICK='$(QUICK)' ALL='$(ALL)' BASELINE='$(BASELINE)' ONLY='$(ONLY)' EVENTS='$(EVENTS)' ROUNDS='$(ROUNDS)' CLUSTER_RATE='$(CLUSTER_RATE)' scripts/bench.sh
 
 bench-instructions:
 	@RECORD='$(RECORD)' cargo bench --quiet --no-default-features --bench instructions

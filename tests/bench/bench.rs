@@ -414,8 +414,7 @@ fn check() -> ExitCode {
         rounds: 1,
         short_rounds: 1,
         events: 20_000,
-        spare_rate_per_s: 300,
-        saturating_rate_per_s: 1_000,
+        cluster_rate_per_s: 800,
         warm_up_limit: Duration::ZERO,
         only: [
             "drain/tls/single/outbox-tailer",

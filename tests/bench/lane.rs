@@ -29,7 +29,7 @@ pub const LEAD_IN: Duration = Duration::from_millis(250);
 
 pub struct Lane {
     pub contender: Contender,
-    pub rate_per_s: u64,
+    rate_per_s: u64,
     process: Running,
     consumer: BaseConsumer,
     bench: Bench,

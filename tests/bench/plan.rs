@@ -6,8 +6,7 @@
 //! | `QUICK=1` | uses a tenth of the events, shorter runs, and one step of each warm-up |
 //! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional, but `batched` has at least a million events |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
-//! | `SPARE_RATE=n` | sets the events per second at which the cluster is busy, but leaves the processors time to spare |
-//! | `SATURATING_RATE=n` | sets those at which librdkafka has two events in a request. Far beyond that, the writers fall behind |
+//! | `CLUSTER_RATE=n` | sets the events per second on three brokers. If that is far too high, the writers fall behind |
 //! | `WARM_UP=n` | sets the seconds after which a warm-up starts no further step, and the longest step of a steady load |
 //! | `BASELINE=path` | also measures another build of the program, or a script that sets variables and `exec`s it |
 //! | `ALL=1` | adds the [`EXTRAS`]; `ONLY` adds those that it names |
@@ -80,8 +79,7 @@ pub struct Plan {
     pub short_rounds: u64,
     /// The number of events in a backlog of small events. The other sizes are proportional to it.
     pub events: u64,
-    pub spare_rate_per_s: u64,
-    pub saturating_rate_per_s: u64,
+    pub cluster_rate_per_s: u64,
     /// The time after which a warm-up starts no further step.
     pub warm_up_limit: Duration,
     /// Path prefixes that select runs, such as `drain/tls/single/outbox-tailer`. `*` matches any
@@ -134,8 +132,7 @@ impl Plan {
             "ALL",
             "EVENTS",
             "ROUNDS",
-            "SPARE_RATE",
-            "SATURATING_RATE",
+            "CLUSTER_RATE",
             "WARM_UP",
             "ONLY",
         ]
@@ -148,8 +145,7 @@ impl Plan {
             rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 3 }),
             short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 11 }),
             events: number("EVENTS").unwrap_or(if quick { 25_000 } else { 250_000 }),
-            spare_rate_per_s: number("SPARE_RATE").unwrap_or(800),
-            saturating_rate_per_s: number("SATURATING_RATE").unwrap_or(1_500),
+            cluster_rate_per_s: number("CLUSTER_RATE").unwrap_or(800),
             warm_up_limit: Duration::from_secs(warm_up_s),
             only: text("ONLY")
                 .unwrap_or_default()

@@ -10,7 +10,7 @@ pub const HEADINGS: &str = "measurement | outbox-tailer | Debezium | ratio";
 const AT_LEAST_ONCE: [Contender; 2] = [Tailer, Debezium];
 const EXACTLY_ONCE: [Contender; 2] = [TailerOnce, DebeziumOnce];
 const ONE_BROKER: &str = "latency/tls/1000_per_s";
-const CLUSTER: &str = "cluster/tls/busy";
+const CLUSTER: &str = "cluster/tls/72_partitions";
 
 struct Row {
     label: &'static str,

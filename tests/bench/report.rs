@@ -30,7 +30,7 @@ const BENCHMARKS: Tables = &[
     ),
     (
         "cluster",
-        "brokers | contender | p50 ms | ratio to Debezium | ratio to the bare producer | p99 ms | Produce requests/event",
+        "contender | p50 ms | ratio to Debezium | ratio to the bare producer | p99 ms | Produce requests/event",
         cluster,
     ),
     (
@@ -202,7 +202,6 @@ fn name(figure: &Figure) -> String {
 fn cluster(results: &Results<'_>) -> Vec<String> {
     results.reported_rows("cluster", |f| {
         let mut cells = results.latency_cells(f);
-        cells.insert(0, f.workload.clone());
         cells.extend([cell(f.p99_ms, 1), cell(f.requests_per_event, 2)]);
         Some(cells)
     })
@@ -211,7 +210,7 @@ fn cluster(results: &Results<'_>) -> Vec<String> {
 fn phases(results: &Results<'_>) -> Vec<String> {
     let cells = |f: &Figure| {
         let load = match f.experiment.as_str() {
-            "cluster" => format!("three {} brokers", f.workload),
+            "cluster" => "three brokers".to_owned(),
             _ => "one broker".to_owned(),
         };
         let times = f.phases_ms.iter().map(|ms| cell(Some(*ms), 1));

@@ -30,7 +30,7 @@ const MODEL_WARM_UP_STEP_S: u64 = 20;
 const TUNING_ROUNDS_MAX: u64 = 3;
 
 impl Run<'_> {
-    /// Measures at a rate that leaves the processors no idle time, and at one that does.
+    /// Measures latency on three brokers.
     pub(crate) fn cluster(&mut self) {
         if !self.plan.wants("cluster") {
             return;
@@ -44,10 +44,11 @@ impl Run<'_> {
             partitions: CLUSTER_PARTITIONS,
             proxy: None,
         };
-        let workloads = [
-            (self.plan.saturating_rate_per_s, "saturated"),
-            (self.plan.spare_rate_per_s, "busy"),
-        ];
+        let load = Load {
+            name: "72_partitions",
+            rate_per_s: self.plan.cluster_rate_per_s,
+            ..LIGHT
+        };
         let entries = over_tls(&[
             Bare,
             Tailer,
@@ -60,30 +61,19 @@ impl Run<'_> {
             LibrdkafkaOnce,
             DebeziumOnce,
         ]);
-        let selected = workloads
-            .iter()
-            .flat_map(|(_, name)| self.select("cluster", name, &entries));
-        let selected = Vec::from_iter(selected);
-        let mut lanes = self.start_lanes("cluster", &selected, LIGHT, route);
+        let entries = self.select("cluster", load.name, &entries);
+        let mut lanes = self.start_lanes("cluster", &entries, load, route);
         let pids = pids_of(&broker_pids, &lanes);
-        for (rate, workload) in workloads {
-            if self.select("cluster", workload, &entries).is_empty() {
-                continue;
-            }
-            for lane in &mut lanes {
-                lane.rate_per_s = rate;
-            }
-            self.warm_up_lanes("cluster", workload, &mut lanes, &pids);
-            self.short_rounds("cluster", workload, &entries, |entry| {
-                let before = requests.total();
-                let mut figure = alone(&mut lanes, entry.contender, |lane| {
-                    with_compiler_share(&pids, || lane.measure(seconds))
-                });
-                let sent = requests.total() - before;
-                figure.requests_per_event = Some(sent as f64 / figure.events as f64);
-                figure
+        self.warm_up_lanes("cluster", load.name, &mut lanes, &pids);
+        self.short_rounds("cluster", load.name, &entries, |entry| {
+            let before = requests.total();
+            let mut figure = alone(&mut lanes, entry.contender, |lane| {
+                with_compiler_share(&pids, || lane.measure(seconds))
             });
-        }
+            let sent = requests.total() - before;
+            figure.requests_per_event = Some(sent as f64 / figure.events as f64);
+            figure
+        });
         self.end_lanes("cluster", lanes);
     }
 
