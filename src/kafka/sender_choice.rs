@@ -7,8 +7,8 @@ use super::producer::setup::{is_writing_slow, try_builtin_sender};
 use crate::config::{Config, SenderChoice, SenderKind, SenderReason};
 use crate::error::Result;
 
-/// librdkafka keeps up with Debezium for this many partitions on one broker, and for [`FEW_PER_BROKER`] on each of
-/// several. See "Where librdkafka falls behind" in `docs/benchmarks.md`.
+/// librdkafka sends a request for each partition. That costs little with this many partitions on one broker, or
+/// with [`FEW_PER_BROKER`] on each of several. With six on each of three saturated ones, it multiplies the latency.
 const FEW_IN_ALL: usize = 6;
 const FEW_PER_BROKER: usize = 2;
 

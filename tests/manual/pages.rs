@@ -296,20 +296,23 @@ fn every_figure_of_the_readmes_comparison_is_in_the_benchmarks() {
     let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
     let (_, table) = readme.split_once("<!-- comparison -->\n").unwrap();
     let rows = Vec::from_iter(table.lines().take_while(|line| line.starts_with('|')));
-    assert_eq!(rows.len(), 10, "{rows:#?}");
+    assert_eq!(rows.len(), 2 + 5, "{rows:#?}");
     for row in &rows[2..] {
-        let is_exactly_once = row.contains("exactly once");
-        for (cell, contender) in row.split(" | ").zip(rows[0].split(" | ")).skip(1) {
-            let has_figure = |line: &str| {
-                line.contains(contender.trim_end_matches(" |"))
-                    && line.contains("exactly once") == is_exactly_once
-                    && numbers(line).contains(&numbers(cell)[0])
-            };
-            assert!(
-                benchmarks.lines().any(has_figure),
-                "{contender} has no such figure: {row}"
-            );
-        }
+        let [_, own, debezium, ratio] = Vec::from_iter(row.split(" | "))[..] else {
+            panic!("{row}")
+        };
+        let has_line = |contender: &str, figure: &str, text: &str| {
+            benchmarks.lines().any(|line| {
+                line.contains(contender)
+                    && line.contains("exactly once") == row.contains("exactly once")
+                    && numbers(line).contains(&figure)
+                    && line.contains(text)
+            })
+        };
+        // Benchmarks has no column for the ratio of the memory.
+        let ratio = if row.contains("memory") { "" } else { ratio };
+        assert!(has_line("outbox-tailer", own, ratio), "{row}");
+        assert!(has_line("Debezium", debezium, ""), "{row}");
     }
 }
 
