@@ -97,7 +97,7 @@ fn prune(share: &Share) {
 
 /// Follows the manual until the copies are adopted.
 fn split(env: &mut TestEnv, mut alone: Worker) -> [Share; 2] {
-    split_around(env, |_| _ = alone.stop())
+    split_around(env, |_| alone.stop())
 }
 
 /// Works like [`split`], but `stop` ends the single worker.

@@ -419,7 +419,7 @@ fn a_publication_of_another_role_gets_updates_only_from_its_owner() {
     env.log_in_as(&role);
     assert_refuses(&mut env, &["init"], "belongs to another role");
     let missing = finding(&env, "init", "updates_missing").unwrap();
-    env.sql(&fix_of(&missing));
+    env.sql(missing["steps"][0]["command"].as_str().unwrap());
     assert!(has_updates(&mut env));
     env.run_ok(&["init"]);
 }
