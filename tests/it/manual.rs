@@ -27,6 +27,7 @@ use crate::support::servers::{Postgres, ROOT, no_row_filters};
 const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "cargo", 1), // run by scripts/release/check-install.sh
     ("README.md", "make", 2),  // a `delivery` test runs the demo
+    ("docs/benchmarks.md", "make", 1), // a shard of the long tests runs a short benchmark
     ("docs/cluster-managers.md", "kubectl", 1), // not tested: it needs CloudNativePG
     ("docs/commit-markers.md", "kafka-console-consumer.sh", 2), // `faults::commit_markers` takes that page's steps
     ("docs/commit-markers.md", "kafka-get-offsets.sh", 1),
