@@ -31,6 +31,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(70);
 const SAMPLE_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a new leader is asked for an offset again.
 const NEW_LEADER_PAUSE: Duration = Duration::from_millis(200);
+/// The errors of ListOffsets while a partition changes its leader. librdkafka refreshes its metadata
+/// after each, but repeats the request briefly or not at all (`rd_kafka_handle_ListOffsets`).
+const LEADER_CHANGES: [RDKafkaErrorCode; 6] = [
+    RDKafkaErrorCode::FencedLeaderEpoch,
+    RDKafkaErrorCode::LeaderNotAvailable,
+    RDKafkaErrorCode::NotLeaderForPartition,
+    RDKafkaErrorCode::OffsetNotAvailable,
+    RDKafkaErrorCode::ReplicaNotAvailable,
+    RDKafkaErrorCode::UnknownLeaderEpoch,
+];
 
 /// Where the read of a topic starts.
 #[derive(Debug, Clone, Copy)]
@@ -177,15 +187,15 @@ impl TopicReader {
         Ok(offsets)
     }
 
-    /// Sends ListOffsets requests. It waits briefly for a new leader whose high watermark has not caught
-    /// up, because librdkafka does not retry that error (`rd_kafka_handle_ListOffsets`).
+    /// Sends ListOffsets requests, and waits briefly for the end of [`LEADER_CHANGES`].
     fn list_offsets(&self, list: &TopicPartitionList) -> KafkaResult<TopicPartitionList> {
         let ask =
             || (self.0).call(|consumer| consumer.offsets_for_times(list.clone(), REQUEST_TIMEOUT));
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut answer = ask();
         while let Err(e) = &answer
-            && e.rdkafka_error_code() == Some(RDKafkaErrorCode::OffsetNotAvailable)
+            && let Some(code) = e.rdkafka_error_code()
+            && LEADER_CHANGES.contains(&code)
             && Instant::now() < deadline
         {
             std::thread::sleep(NEW_LEADER_PAUSE);

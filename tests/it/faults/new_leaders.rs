@@ -10,13 +10,22 @@ use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 #[apply(test)]
 fn verify_waits_for_the_offsets_of_a_new_leader() {
+    const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+    const UNKNOWN_LEADER_EPOCH: i16 = 75;
+    const OFFSET_NOT_AVAILABLE: i16 = 78;
     let (mut env, proxy) = behind_proxy(calm(), false);
     let mut worker = env.start_and_deliver(5);
     watermark_passed(&mut env);
     worker.stop();
-    let left = proxy.withhold_offsets(&env.topic.name, 6);
-    env.run_ok(&["verify"]);
-    assert_eq!(left.load(SeqCst), 0);
+    for code in [
+        NOT_LEADER_OR_FOLLOWER,
+        UNKNOWN_LEADER_EPOCH,
+        OFFSET_NOT_AVAILABLE,
+    ] {
+        let left = proxy.withhold_offsets(&env.topic.name, code, 6);
+        env.run_ok(&["verify"]);
+        assert_eq!(left.load(SeqCst), 0);
+    }
 }
 
 #[apply(test)]

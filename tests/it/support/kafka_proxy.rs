@@ -287,10 +287,9 @@ impl KafkaProxy {
         answers
     }
 
-    /// Fails the next `times` ListOffsets responses for `topic`, as a new leader does until its high
-    /// watermark has caught up. Returns the number of those that are left.
-    pub fn withhold_offsets(&self, topic: &str, times: u64) -> Arc<AtomicU64> {
-        const OFFSET_NOT_AVAILABLE: i16 = 78;
+    /// Fails the next `times` ListOffsets responses for `topic` with an error code. Returns the number
+    /// of those that are left.
+    pub fn withhold_offsets(&self, topic: &str, code: i16, times: u64) -> Arc<AtomicU64> {
         let left = Arc::new(AtomicU64::new(times));
         let (counted, topic) = (left.clone(), topic.to_owned());
         self.set_rule(move |request| {
@@ -308,7 +307,7 @@ impl KafkaProxy {
                 if is_topic && left.load(Ordering::SeqCst) > 0 {
                     left.fetch_sub(1, Ordering::SeqCst);
                     let at = response.len() - fields.0.len();
-                    changed[at..at + 2].copy_from_slice(&OFFSET_NOT_AVAILABLE.to_be_bytes());
+                    changed[at..at + 2].copy_from_slice(&code.to_be_bytes());
                 }
                 changed
             }))
