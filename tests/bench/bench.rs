@@ -344,15 +344,18 @@ impl Run<'_> {
     ) {
         let entries = self.select(experiment, workload, entries);
         let mut of_each = vec![Vec::new(); entries.len()];
-        for round in 0..rounds as usize {
-            for turn in 0..entries.len() {
-                let at = (round + turn) % entries.len();
+        // In a fixed order, a pause that recurs can fall into the same contender's turn in each round.
+        let mut random = fastrand::Rng::with_seed(0);
+        let mut order = Vec::from_iter(0..entries.len());
+        for round in 0..rounds {
+            for &at in &order {
                 let (entry, figures) = (&entries[at], &mut of_each[at]);
                 if round == 0 || entry.repeats {
                     let path = entry.path(experiment, workload);
                     figures.push(self.attempt(&path, || measure(*entry)));
                 }
             }
+            random.shuffle(&mut order);
         }
         of_each.iter().for_each(|rounds| self.add(rounds));
     }
@@ -427,6 +430,7 @@ fn check() -> ExitCode {
         command: "cargo test --bench bench".to_owned(),
     };
     check_ratios();
+    check_unfair_rounds(&plan.output);
     check_extras();
     if let Some(reason) = servers::missing() {
         support::skips::skip("the benchmark's check", &reason);
@@ -470,6 +474,26 @@ fn check_ratios() {
     for tie in [&[0.9, 0.9, 0.9][..], &[0.1, 0.5, 2.0], &[0.1]] {
         assert!(ratio(tie).is_tie(), "{tie:?}");
     }
+}
+
+/// Checks that the rounds in which the compilers slowed Debezium do not count, unlike the worker's.
+fn check_unfair_rounds(output: &Path) {
+    let of_rounds = |contender, rounds: &[(f64, f64)]| {
+        let round = |&(p50_ms, compiler_share)| Figure {
+            p50_ms: Some(p50_ms),
+            compiler_share: Some(compiler_share),
+            ..Figure::new("latency", contender, "tls", "load")
+        };
+        Figure::of_rounds(&Vec::from_iter(rounds.iter().map(round)))
+    };
+    let worker = of_rounds("outbox-tailer", &[(1.0, 0.0), (4.0, 0.2), (1.0, 0.0)]);
+    let debezium = of_rounds("debezium", &[(1.0, 0.0), (1.0, 0.0), (99.0, 0.2)]);
+    let ratio = Ratio::of(&worker, &debezium, |figure| figure.p50_ms).unwrap();
+    assert_eq!(format!("{:.2}", ratio.mean), "2.00");
+    let cold = of_rounds("debezium", &[(1.0, 0.0), (9.0, 0.2), (9.0, 0.2)]);
+    assert_eq!(cold.p50_ms, Some(1.0));
+    let written = report::write_comparison(output, &[cold], "", false);
+    assert_eq!(written, Err("a JVM was not warm"));
 }
 
 /// Checks that an extra runs only if `ONLY` names it.

@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use crate::support::tally::Counts;
+use crate::warm_up::WARM_SHARE;
 
 /// Selects one number of a result.
 pub type Measure = fn(&Figure) -> Option<f64>;
@@ -114,6 +115,22 @@ impl Figure {
         }
     }
 
+    pub fn is_worker(&self) -> bool {
+        self.contender.starts_with("outbox-tailer") || self.contender == "control"
+    }
+
+    /// Returns whether the JIT compilers have slowed a rival in this round, which therefore does not
+    /// count. The worker's rounds always count.
+    pub fn is_unfair(&self) -> bool {
+        !self.is_worker() && self.compiler_share >= Some(WARM_SHARE)
+    }
+
+    /// Returns whether at least half of the rounds count.
+    pub fn is_warm(&self) -> bool {
+        let unfair = self.each_round.iter().filter(|round| round.is_unfair());
+        2 * unfair.count() <= self.each_round.len()
+    }
+
     pub fn megabytes(&self) -> Option<f64> {
         self.rss_peak_bytes.map(|bytes| bytes as f64 / 1e6)
     }
@@ -179,10 +196,13 @@ impl Figure {
     }
 
     /// Combines rounds into one result: the maximum for error counts, sizes and maxima, the mean for
-    /// a share of the events, and the median for everything else.
+    /// a share of the events, and the median of the fair rounds for everything else.
     pub fn of_rounds(rounds: &[Figure]) -> Figure {
+        // The progress output and `results.json` show a contender that was never warm, too.
+        let is_any_fair = rounds.iter().any(|round| !round.is_unfair());
         let numbers = |get: Measure| -> Option<f64> {
-            median(&rounds.iter().filter_map(get).collect::<Vec<_>>())
+            let counted = rounds.iter().filter(|it| !is_any_fair || !it.is_unfair());
+            median(&Vec::from_iter(counted.filter_map(get)))
         };
         let worst = |get: fn(&Figure) -> Option<u64>| rounds.iter().filter_map(get).max();
         let largest = |get: Measure| rounds.iter().filter_map(get).reduce(f64::max);

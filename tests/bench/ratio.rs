@@ -17,9 +17,10 @@ pub struct Ratio {
 }
 
 impl Ratio {
-    /// Divides each round of `own` by the same round of `other`. Returns `None` if one lacks the measure.
+    /// Divides each round of `own` by the same round of `other`, if that was fair. Returns `None` if one lacks the measure.
     pub fn of(own: &Figure, other: &Figure, measure: Measure) -> Option<Self> {
         let pairs = own.each_round.iter().zip(&other.each_round);
+        let pairs = pairs.filter(|(_, other)| !other.is_unfair());
         let ratios = pairs.map(|(own, other)| Some(measure(own)? / measure(other)?));
         Self::of_pairs(&ratios.collect::<Option<Vec<f64>>>()?)
     }

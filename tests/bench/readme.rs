@@ -38,7 +38,11 @@ const ROWS: [Row; 5] = [
         ONE_BROKER,
         AT_LEAST_ONCE,
     ),
-    latency("on three brokers, ms", CLUSTER, AT_LEAST_ONCE),
+    latency(
+        "on three busy brokers with 72 partitions, ms",
+        CLUSTER,
+        AT_LEAST_ONCE,
+    ),
     latency("the same, exactly once, ms", CLUSTER, EXACTLY_ONCE),
 ];
 

@@ -25,7 +25,7 @@ const BENCHMARKS: Tables = &[
     ),
     (
         "latency",
-        "contender | p50 ms | ratio to Debezium | ratio to the bare producer",
+        "contender | p50 ms | ratio to Debezium | ratio to the bare producer | p99 ms",
         latency,
     ),
     (
@@ -41,7 +41,7 @@ const BENCHMARKS: Tables = &[
     ("batch", "contender | longest delay, s | spilled MB", batch),
     (
         "interruptions",
-        "after | contender | median ms",
+        "after | contender | median ms | duplicates",
         interruptions,
     ),
     (
@@ -89,7 +89,8 @@ pub fn write_comparison(
     about: &str,
     was_cold: bool,
 ) -> Result<(), &'static str> {
-    if was_cold {
+    let is_cold_debezium = |it: &Figure| it.contender.starts_with("debezium") && !it.is_warm();
+    if was_cold || figures.iter().any(is_cold_debezium) {
         return Err("a JVM was not warm");
     }
     if readme::rows(&Results(figures)).is_empty() {
@@ -135,25 +136,25 @@ impl Results<'_> {
 
     /// Compares a worker with the `other` contender that has the same delivery and the same rounds.
     fn ratio(&self, own: &Figure, other: &str, measure: Measure) -> String {
-        let is_worker = own.contender.starts_with("outbox-tailer") || own.contender == "control";
         let delivery = match own.contender.ends_with("-exactly-once") {
             true => "-exactly-once",
             false => "",
         };
         let (experiment, transport, workload) = (&own.experiment, &own.transport, &own.workload);
         let key = format!("{experiment}/{transport}/{workload}/{other}{delivery}");
-        let other = self.get(&key).filter(|_| is_worker);
+        let other = self.get(&key).filter(|_| own.is_worker());
         let ratio = other.and_then(|other| Ratio::of(own, other, measure));
         ratio.map_or("–".to_owned(), Ratio::cell)
     }
 
-    /// Returns the contender, its median latency, and the ratios of that.
+    /// Returns the contender, its median latency, the ratios of that, and its 99th percentile.
     fn latency_cells(&self, own: &Figure) -> Vec<String> {
         vec![
             name(own),
             cell(own.p50_ms, 1),
             self.ratio(own, "debezium", |f| f.p50_ms),
             self.ratio(own, "bare-producer", |f| f.p50_ms),
+            cell(own.p99_ms, 1),
         ]
     }
 
@@ -202,7 +203,7 @@ fn name(figure: &Figure) -> String {
 fn cluster(results: &Results<'_>) -> Vec<String> {
     results.reported_rows("cluster", |f| {
         let mut cells = results.latency_cells(f);
-        cells.extend([cell(f.p99_ms, 1), cell(f.requests_per_event, 2)]);
+        cells.push(cell(f.requests_per_event, 2));
         Some(cells)
     })
 }
@@ -290,7 +291,13 @@ fn interruptions(results: &Results<'_>) -> Vec<String> {
             "standby" => "a kill, with a worker that has stood by for 15 s",
             _ => "a start",
         };
-        Some(vec![after.to_owned(), name(f), cell(f.p50_ms, 0)])
+        let duplicates = cell(f.repeats.map(|n| n as f64), 0);
+        Some(vec![
+            after.to_owned(),
+            name(f),
+            cell(f.p50_ms, 0),
+            duplicates,
+        ])
     };
     ["startup", "kill"]
         .map(|experiment| results.reported_rows(experiment, cells))

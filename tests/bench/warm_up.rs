@@ -11,7 +11,7 @@ use crate::drain;
 use crate::figures::Figure;
 
 /// The JVMs are warm once their compilers take less than this share of the machine's CPU time.
-const WARM_SHARE: f64 = 0.05;
+pub const WARM_SHARE: f64 = 0.05;
 
 impl Run<'_> {
     /// Repeats `load` until its [`Figure::compiler_share`] is low, or the time is up. The last
