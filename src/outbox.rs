@@ -1,5 +1,6 @@
 //! Reads the rows that the outbox tables still hold, and finds their records in the topics.
 
+pub(crate) mod blanked;
 pub(crate) mod catch_up;
 pub(crate) mod fingerprints;
 pub(crate) mod gaps;

@@ -7,6 +7,7 @@
 pub(crate) mod background;
 pub(crate) mod floors;
 mod heap;
+pub(crate) mod incomparable;
 pub(crate) mod limits;
 pub(crate) mod pass;
 mod rules;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! rows ───▶ route ─▶ fingerprint ─▶ sort ─┐
-//!                                         ├─▶ match by id ─▶ sort by key ─▶ check order ─▶ summary
+//!                                         ├─▶ match by id ─▶ judge ─▶ check order ─▶ summary
 //! records ─────────▶ fingerprint ─▶ sort ─┘
 //! ```
 //!
@@ -10,16 +10,22 @@
 //! distinguish an event that is missing from one that is not due yet. The sorts spill to temporary
 //! files, so memory does not grow with the number of events.
 //!
+//! Matching gives each row an [`Answer`](judgement::Answer), from which [`judgement`] decides what happens to it.
+//!
 //! [`verify`] compares a selection with its whole topics, [`pass`] the rows that no pass has
-//! compared, [`after_repair`] the unverified ones, and [`locate`] one event or one key.
+//! compared, [`listed`] the unverified ones, and [`locate`] one event or one key.
 
 pub(crate) mod advice;
-pub(crate) mod after_repair;
+mod answer;
 mod avro_keys;
+mod compaction;
 pub(crate) mod cost;
+mod dead_letters;
 mod fingerprint;
 mod history;
 mod identity_filter;
+pub(crate) mod judgement;
+pub(crate) mod listed;
 pub(crate) mod locate;
 mod matching;
 mod names;
@@ -32,28 +38,34 @@ mod sorter;
 pub(crate) mod summary;
 pub(crate) mod verdict;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
+use crate::core::outbox_config::Time;
 use crate::error::{Result, blocking};
 use crate::outbox::reading::{self, READ_TABLE, Restarts, ScanTimer};
 use crate::outbox::record_schemas::RecordSchemas;
+use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::Selection;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, CouldNot};
 use avro_keys::AvroKeyMatcher;
 use fingerprint::RecordHasher;
 use history::StreamHistory;
+use identity_filter::IdentityFilter;
+use judgement::Judgement;
+use matching::Matcher;
+use pass::DetachedPartition;
 use records::{RecordReader, RecordScope, RecordSpan};
-use rows::{RowCondition, RowScan, ScannedRows};
+use rows::{PassFacts, RowCondition, RowScan, ScannedRows};
 use sorter::Sorter;
 use summary::Summary;
-use verdict::Verdict;
 
 /// How long a pass or `prune` waits for an open Kafka transaction.
 const TRANSACTION_WAIT: Duration = Duration::from_secs(15);
@@ -64,6 +76,13 @@ struct Scope<'a> {
     selection: Selection,
     /// Narrows the selection. No index serves such a condition, so tables are then scanned in page ranges.
     condition: Option<RowCondition<'a>>,
+    /// Whether to read the other rows of the selected rows' keys too, which can show that compaction has
+    /// replaced a record.
+    reads_whole_keys: bool,
+    /// A partition whose rows are compared instead of those of the tables.
+    detached: Option<&'a DetachedPartition>,
+    /// What a pass knows about each table, by OID.
+    facts: BTreeMap<u32, PassFacts>,
     /// With more rows than this, the comparison fails: see [`rows::too_many`].
     rows_max: Option<u64>,
     timer: Option<&'a ScanTimer>,
@@ -74,8 +93,8 @@ struct Scope<'a> {
     wait: Duration,
     /// The number of events that the summary names for each verdict.
     limit: usize,
-    /// The verdicts whose events are all returned.
-    keep: Option<fn(Verdict) -> bool>,
+    /// Selects the events that are all returned.
+    keep: Option<fn(Judgement) -> bool>,
 }
 
 /// Gives every selected event one verdict, and names up to `limit` events for each verdict.
@@ -111,7 +130,7 @@ async fn compare(config: &Config, mut scope: Scope<'_>) -> Result<Summary> {
 /// Compares the rows of one snapshot. After an error that [`Restarts`] accepts, `scope` can be used again.
 async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summary> {
     let (selection, wait) = (scope.selection.clone(), scope.wait);
-    let all_tables = &config.tables;
+    let (whole_config, all_tables) = (config, &config.tables);
     let uncovered = selection.uncovered(config);
     let config = &selection.restrict(config)?;
     let sql = postgres::connect(&config.postgres).await?;
@@ -143,6 +162,9 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         is_scanning: Arc::downgrade(&is_scanning),
         records: Sorter::with_memory(sort_bytes),
         keys: Sorter::default(),
+        forks: history.forks.clone(),
+        has_column_timestamps: (all_tables.iter())
+            .any(|it| matches!(it.timestamp, Time::Column(..))),
         logs: Vec::new(),
         avro_keys: AvroKeyMatcher::new(config, hasher.clone(), history.clone()),
     };
@@ -159,6 +181,9 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         async {
             let mut scan = RowScan {
                 config,
+                whole_config,
+                facts: &scope.facts,
+                detached: scope.detached,
                 client,
                 snapshot,
                 history: &history,
@@ -170,8 +195,17 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
                 timer,
                 scanned: ScannedRows::with_memory(sort_bytes),
             };
-            for table in &config.tables {
+            scan.scanned.keys = scope.reads_whole_keys.then(IdentityFilter::default);
+            let is_read =
+                |table: &&TableConfig| scope.detached.is_none_or(|it| it.root == table.name());
+            for table in config.tables.iter().filter(is_read) {
                 scan.read_table(table, Some(&selection), condition).await?;
+            }
+            if let Some(selected) = condition.filter(|_| scope.reads_whole_keys) {
+                let others = |table: &StoredTable| format!("({}) IS NOT TRUE", selected(table));
+                for table in config.tables.iter().filter(is_read) {
+                    scan.read_table(table, None, Some(&others)).await?;
+                }
             }
             for other in all_tables.iter().filter(|_| selection.table.is_some()) {
                 if config.tables.iter().any(|table| {
@@ -205,8 +239,11 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         keys,
         logs,
         avro_keys,
+        scope: read,
         ..
     } = reader.read_rest(&mut scanned).await?;
+    scanned.letters.retain(|_| read.explains_absences());
+    let letters = dead_letters::search(&config.kafka, scanned.letters).await?;
 
     let mut summary = Summary {
         uncovered,
@@ -228,22 +265,19 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         keep: scope.keep,
         ..Summary::default()
     };
-    let schemas = RecordSchemas::new(config);
+    let (schemas, ignores_values) = (RecordSchemas::new(config), !config.prune.compare_values);
     blocking("compares rows with records", move || {
         avro_keys.finish(&summary.names, &mut records)?;
-        let mut decided = scanned.decided.into_sorted()?;
-        while let Some([name, verdict]) = decided.pop()? {
-            summary.add(name, Verdict::from_stored(verdict as u8), None, false)?;
-        }
-        matching::match_records(
-            scanned.rows,
-            records,
-            keys,
-            &logs,
+        let mut matcher = Matcher {
+            logs: &logs,
+            history: &history,
+            hasher: &hasher,
             schemas,
-            &hasher,
-            &mut summary,
-        )?;
+            letters,
+            ignores_values,
+        };
+        matcher.add_unpublishable(scanned.unpublishable, &mut summary)?;
+        matcher.match_records(scanned.rows, records, keys, &mut summary)?;
         summary.events.sort_by_key(|event| event.verdict);
         Ok(summary)
     })

@@ -133,7 +133,8 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Option<BT
 }
 
 /// What verification loses without the settings of a topic.
-const BUSY_KEYS: &str = "prune can delete a missed event of a busy key without checking it, because compaction might explain its absence";
+const KEEPS_ROWS: &str =
+    "prune keeps a row whose record compaction might have removed until an operator releases it";
 
 /// Reads and checks the settings of the existing topics.
 pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
@@ -142,7 +143,7 @@ pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
             "cannot verify that this witness topic is compacted"
         } else {
             &format!(
-                "its size limit stays unknown until the broker rejects an event, and {BUSY_KEYS}"
+                "its size limit stays unknown until the broker rejects an event, and {KEEPS_ROWS}"
             )
         };
         check.findings.add(
@@ -173,7 +174,7 @@ pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
         Ok(TopicConfigs::Unsupported) => {
             check.findings.add(
                 Warning::TopicSettingsUnsupported,
-                format!("the brokers do not support DescribeConfigs, so the topics' size limits, retention, cleanup policy and min.insync.replicas are unknown: an oversized event is detected only when a broker rejects it, and {BUSY_KEYS}"),
+                format!("the brokers do not support DescribeConfigs, so the topics' size limits, retention, cleanup policy and min.insync.replicas are unknown: an oversized event is detected only when a broker rejects it, and {KEEPS_ROWS}"),
                 "event topics that are not compacted, a witness topic that is, and dead letters that do not expire",
                 "verify these settings with the service's own tools",
             );

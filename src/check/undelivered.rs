@@ -172,16 +172,19 @@ pub(super) async fn automatic_recovery(
         Some(_) => Some(RecoveryFacts::read(client, config).await?),
         None => None,
     };
-    if !facts.as_ref().is_some_and(|facts| facts.may_be_pruned)
-        && let deletes @ [first, ..] = &unexplained_deletes(client, &oids).await?[..]
+    let may_be_pruned = |_| facts.as_ref().is_some_and(|facts| facts.may_be_pruned);
+    let position = row.map(|row| row.confirmed);
+    if let Some(deletes) =
+        unexplained_deletes(client, config, &oids, position, may_be_pruned).await?
     {
-        let oids = Vec::from_iter(deletes.iter().map(|found| found.oid.to_string())).join(",");
-        findings.add(
-            Warning::RecoveryDeletes,
-            format!("{first}: automatic recovery would decline"),
-            needed,
-            Step::sql(&format!("SELECT pg_stat_reset_single_table_counters(t) FROM unnest('{{{oids}}}'::oid[]) t; -- as a superuser, once nothing but prune deletes rows")).by(Role::Superuser),
-        );
+        let oids = Vec::from_iter(deletes.lasting.iter().map(u32::to_string)).join(",");
+        // `init` stores the count with which a stream begins.
+        let step = match (oids.is_empty(), row) {
+            (false, Some(_)) => Step::sql(&format!("SELECT pg_stat_reset_single_table_counters(t) FROM unnest('{{{oids}}}'::oid[]) t; -- as a superuser, once nothing but prune deletes rows")).by(Role::Superuser),
+            _ => Step::new("let nothing but prune delete rows; earlier deletes no longer count once the worker has passed its next watermark"),
+        };
+        let problem = format!("{deletes}: automatic recovery would decline");
+        findings.add(Warning::RecoveryDeletes, problem, needed, step);
     }
     match facts {
         Some(RecoveryFacts {

@@ -62,6 +62,18 @@ pub(crate) async fn numbered_tables(
     client: &Client,
     config: &Config,
 ) -> Result<Vec<NumberedTable>> {
+    let mut numbered = Vec::new();
+    for table in &config.tables {
+        numbered.extend(numbered_table(client, table).await?);
+    }
+    Ok(numbered)
+}
+
+/// Works like [`numbered_tables`] for one table.
+pub(super) async fn numbered_table(
+    client: &impl Query,
+    table: &TableConfig,
+) -> Result<Option<NumberedTable>> {
     // The sequence of an identity column depends on the column; a default depends on the sequence that it calls (`pg_depend`).
     let sql = "SELECT a.attname::text AS id_column, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype) AS is_integer,
                       s.seqrelid AS sequence_oid, concat(s.name) AS sequence_name, (s.seqincrement > 0) IS TRUE AS ascends,
@@ -80,46 +92,41 @@ pub(crate) async fn numbered_tables(
                  LIMIT 1) s ON true
                WHERE n.nspname::text = $1 AND c.relname::text = $2 AND a.attname::text = ANY ($3) AND NOT a.attisdropped
                ORDER BY array_position($3, a.attname::text) LIMIT 1";
-    let mut numbered = Vec::new();
-    for table in &config.tables {
-        if let Some(id) = table.member(&table.id) {
-            numbered.extend((id.kind == MemberType::Bigint).then(|| NumberedTable {
-                table: table.clone(),
-                id_column: id.name.clone(),
-                content_columns: None,
-                sequence: None,
-            }));
-            continue;
-        }
-        let what = "look up the sequence that generates the event ids";
-        let found = client
-            .optional::<IdColumn>(what, sql, &[&table.schema, &table.table, &table.id.0])
-            .await?;
-        let Some(id) = found.filter(|id| id.is_integer || id.sequence_oid.is_some()) else {
-            continue;
-        };
-        let [key, payload] = [&table.key, &table.payload].map(|names| {
-            names
-                .0
-                .iter()
-                .find(|name| id.text_columns.contains(name))
-                .cloned()
-        });
-        let is_plain = [table.key_form, table.payload_form] == [Format::Text; 2]
-            && !table.uses_avro()
-            && table.envelope.is_empty();
-        numbered.push(NumberedTable {
+    if let Some(id) = table.member(&table.id) {
+        return Ok((id.kind == MemberType::Bigint).then(|| NumberedTable {
             table: table.clone(),
-            id_column: id.id_column,
-            content_columns: key.zip(payload).filter(|_| is_plain).map(Into::into),
-            sequence: id.sequence_oid.map(|oid| IdSequence {
-                oid,
-                name: id.sequence_name,
-                ascends: id.ascends,
-            }),
-        });
+            id_column: id.name.clone(),
+            content_columns: None,
+            sequence: None,
+        }));
     }
-    Ok(numbered)
+    let what = "look up the sequence that generates the event ids";
+    let found = client
+        .optional::<IdColumn>(what, sql, &[&table.schema, &table.table, &table.id.0])
+        .await?;
+    let Some(id) = found.filter(|id| id.is_integer || id.sequence_oid.is_some()) else {
+        return Ok(None);
+    };
+    let [key, payload] = [&table.key, &table.payload].map(|names| {
+        names
+            .0
+            .iter()
+            .find(|name| id.text_columns.contains(name))
+            .cloned()
+    });
+    let is_plain = [table.key_form, table.payload_form] == [Format::Text; 2]
+        && !table.uses_avro()
+        && table.envelope.is_empty();
+    Ok(Some(NumberedTable {
+        table: table.clone(),
+        id_column: id.id_column,
+        content_columns: key.zip(payload).filter(|_| is_plain).map(Into::into),
+        sequence: id.sequence_oid.map(|oid| IdSequence {
+            oid,
+            name: id.sequence_name,
+            ascends: id.ascends,
+        }),
+    }))
 }
 
 /// The reused event ids that were found for one table.

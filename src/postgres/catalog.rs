@@ -7,6 +7,7 @@ pub(crate) mod creation_time;
 pub(crate) mod delayed;
 pub(crate) mod descriptor;
 pub(crate) mod event;
+pub(crate) mod id_column;
 pub(crate) mod members;
 pub(crate) mod row_filters;
 pub(crate) mod slot;

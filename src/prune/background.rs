@@ -7,13 +7,12 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
 
 use super::floors::Floors;
-use super::limits::{PruneLimits, PruneReport};
+use super::limits::{Done, PruneLimits, PruneReport};
 use super::pass::{Pruner, connect, pass};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::Throttle;
 use crate::postgres;
-use crate::postgres::xid::FullXid;
 use crate::state::rows::pruning::{PruningStatus, record_deletes};
 use crate::state::tables::{self, Scope};
 
@@ -44,11 +43,11 @@ pub(crate) async fn keep_pruning(
             continue;
         };
         floors.enter_session(session);
-        match attempt(&config, retention, done, &mut floors).await {
+        match attempt(&config, retention, done.as_ref(), &mut floors).await {
+            Ok(report) if report.before.is_none() && done.is_some() => {}
             Ok(report) if report.before.is_none() => log.replace_failure(&config, None).await,
             Ok(report) => {
-                let is_done = !report.is_provisional && report.failure.is_none();
-                done = is_done.then_some(report.xid);
+                done = report.done();
                 pause = interval.max(PAUSE_MAX.min(report.scan_time * PAUSE_PER_SCAN));
                 log.record(&config, report).await;
             }
@@ -66,7 +65,7 @@ pub(crate) async fn keep_pruning(
 async fn attempt(
     config: &Config,
     retention: Duration,
-    done: Option<FullXid>,
+    done: Option<&Done>,
     floors: &mut Floors,
 ) -> Result<PruneReport> {
     let limits = PruneLimits {

@@ -23,6 +23,7 @@ use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
 use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::condition::Condition;
+use crate::state::rows::deletes::record_pruning;
 use crate::state::rows::pruning::KeepReason;
 
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
@@ -57,6 +58,7 @@ const UNDROPPABLE: &[SqlState] = &[
 
 pub(super) async fn prune(
     client: &mut Client,
+    slot: &str,
     rules: &TableRules<'_>,
     heap: &Heap,
     limits: &PruneLimits,
@@ -99,6 +101,7 @@ pub(super) async fn prune(
     let mut pruner = RowPruner {
         source: RowSource::of(client, rules, heap).await?,
         client,
+        noted_for: report.is_noted.then_some(slot),
         proven,
         heap,
         references,
@@ -298,6 +301,8 @@ impl RowSource {
 struct RowPruner<'a> {
     client: &'a mut Client,
     source: RowSource,
+    /// The slot that records each batch before it is deleted, if the role may write its notes.
+    noted_for: Option<&'a str>,
     /// See [`TableRules::deletable`].
     proven: &'a Condition,
     heap: &'a Heap,
@@ -413,6 +418,9 @@ impl RowPruner<'_> {
                     "not tried, because the server rejected too many consecutive deletes",
                 )
             } else {
+                if let Some(slot) = self.noted_for {
+                    record_pruning(&*self.client, slot, self.heap.oid, size as i64).await?;
+                }
                 self.delete(delete, batch)
                     .await
                     .or_else(outcome_of)

@@ -27,6 +27,14 @@ pub(crate) struct PruneLimits {
     pub dry_run: bool,
 }
 
+/// A prune pass that need not be repeated until something changes.
+pub(crate) struct Done {
+    /// The transaction id of its watermark.
+    pub xid: FullXid,
+    /// A description of the passes, the listed events and the other slots, if those have kept rows.
+    pub inputs: Option<String>,
+}
+
 /// The result of a prune pass, or the expected result in a dry run.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct PruneReport {
@@ -56,10 +64,16 @@ pub(crate) struct PruneReport {
     /// reason once.
     #[serde(skip)]
     pub warnings: BTreeSet<String>,
-    /// Rows were kept for a reason that can end before the next watermark: a topic has lost events,
-    /// the rows are not verified, or a rewrite has moved them.
+    /// Rows were kept for a reason whose end nothing shows: a topic has lost events, or a rewrite has
+    /// moved them.
     #[serde(skip)]
     pub is_provisional: bool,
+    /// See [`Done::inputs`].
+    #[serde(skip)]
+    pub inputs: String,
+    /// Whether the rows were [recorded](crate::state::rows::deletes) before they were deleted.
+    #[serde(skip)]
+    pub is_noted: bool,
     /// The warning that transaction ids wrap around within the retention period.
     #[serde(skip)]
     pub wraparound: Option<Diagnostic>,
@@ -84,13 +98,17 @@ impl PruneReport {
 
     pub(super) fn count_kept(&mut self, reason: KeepReason, rows: u64) {
         *self.kept.entry(reason.name().to_owned()).or_default() += rows;
-        self.is_provisional |= matches!(
-            reason,
-            KeepReason::OtherSlot
-                | KeepReason::Unverified
-                | KeepReason::Incomparable
-                | KeepReason::AwaitingVerification
-        );
+    }
+
+    /// Returns what would let a further attempt delete more, unless that is unknown.
+    pub(super) fn done(&self) -> Option<Done> {
+        use KeepReason::{AwaitingVerification, Incomparable, OtherSlot, Unverified};
+        let reasons = [OtherSlot, Unverified, Incomparable, AwaitingVerification];
+        let can_change = reasons.into_iter().any(|reason| self.keeps(reason));
+        (!self.is_provisional && self.failure.is_none()).then(|| Done {
+            xid: self.xid,
+            inputs: can_change.then(|| self.inputs.clone()),
+        })
     }
 
     pub(super) fn fail(&mut self, error: Error) {

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::floors::Floors;
-use super::limits::{PruneLimits, PruneReport};
+use super::limits::{Done, PruneLimits, PruneReport};
 use super::rules::{RuleContext, Stream, TableRules};
 use super::{heap, wraparound};
 use crate::config::{Config, TableConfig};
@@ -21,6 +22,7 @@ use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
 use crate::postgres::xid::FullXid;
 use crate::postgres::{self, Query};
 use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
+use crate::state::rows::deletes;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::verification::{self, VerifiedTable};
 use crate::state::rows::watermark::Watermark;
@@ -56,14 +58,13 @@ pub(crate) async fn connect(config: &Config) -> Result<postgres::SqlSession> {
     Ok(sql)
 }
 
-/// Prunes every outbox table once. Does nothing if the newest eligible watermark has the
-/// transaction id `done`.
+/// Prunes every outbox table once. Does nothing if the result would be that of the pass that is `done`.
 pub(crate) async fn pass(
     config: &Config,
     client: &mut Client,
     limits: &PruneLimits,
     pruner: Pruner,
-    done: Option<FullXid>,
+    done: Option<&Done>,
     floors: &mut Floors,
 ) -> Result<PruneReport> {
     let mut report = PruneReport {
@@ -93,9 +94,18 @@ pub(crate) async fn pass(
     let watermark = proof.map(|proof| proof.watermark);
     let counted_at = Instant::now() + STATISTICS_DELAY.saturating_sub(limits.retention);
     let mut slots = Slots::read(client, own, &mut report).await?;
-    let Some(watermark) = watermark.filter(|watermark| done != Some(watermark.xid)) else {
+    let done = done.filter(|done| watermark.as_ref().is_some_and(|it| it.xid == done.xid));
+    let Some(watermark) = watermark.filter(|_| done.is_none_or(|done| done.inputs.is_some()))
+    else {
         return report.failure.take().map_or(Ok(report), Err);
     };
+    if pruner == Pruner::Worker {
+        report.inputs = slots.inputs(client, &watermark, limits.retention).await?;
+    }
+    if done.is_some_and(|done| done.inputs.as_ref() == Some(&report.inputs)) {
+        return report.failure.take().map_or(Ok(report), Err);
+    }
+    report.is_noted = !limits.dry_run && deletes::may_record_pruning(client).await?;
     report.before = Some(watermark.taken_at.clone());
     report.xid = watermark.xid;
     report.wraparound =
@@ -153,7 +163,16 @@ pub(crate) async fn pass(
         }
         for heap in &rules.heaps {
             if report.rows < limits.rows_max
-                && let Err(e) = heap::prune(client, rules, heap, limits, floors, &mut report).await
+                && let Err(e) = heap::prune(
+                    client,
+                    &config.postgres.slot,
+                    rules,
+                    heap,
+                    limits,
+                    floors,
+                    &mut report,
+                )
+                .await
             {
                 report.fail(e);
             }
@@ -229,6 +248,39 @@ impl Slots {
             }
         }
         Ok(true)
+    }
+
+    /// Describes everything that can let more rows before the watermark be deleted, or changes why they are not.
+    /// Passes and other slots do not, once they have come that far.
+    async fn inputs(
+        &self,
+        client: &Client,
+        watermark: &Watermark,
+        retention: Duration,
+    ) -> Result<String> {
+        let mut inputs = vec![json!(unverified::version(client).await?)];
+        for (index, stream) in self.streams.iter().enumerate() {
+            let tables = stream
+                .verification
+                .iter()
+                .flat_map(|row| &row.cursor.tables);
+            let covered = tables.map(|table| json!([table.heaps, table.incomparable]));
+            inputs.extend(covered);
+            inputs.push(json!(stream.verified_before().min(watermark.xid)));
+            if index > 0 {
+                let proof =
+                    DeliveryProof::new(client, std::slice::from_ref(&stream.state), retention)
+                        .await?;
+                inputs.push(json!(
+                    proof.map(|proof| proof.watermark.xid.min(watermark.xid))
+                ));
+            }
+        }
+        let is_waiting = |stream: &Stream| stream.verified_before() < watermark.xid;
+        if self.streams.iter().any(is_waiting) {
+            inputs.push(json!(self.obstacle(client).await?.map(|it| it.to_string())));
+        }
+        Ok(json!(inputs).to_string())
     }
 
     /// Returns why passes do not reach the rows that wait for them, unless they are merely not due yet.

@@ -11,19 +11,21 @@ use strum::VariantArray as _;
 use tokio::time::Instant;
 use tokio_postgres::{Client, Row};
 
+use super::incomparable;
 use crate::config::{Config, TableConfig};
 use crate::error::Result;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::row_filters::{RowFilters, was_updated};
 use crate::postgres::xid::FullXid;
-use crate::state::milestones;
 use crate::state::rows::acknowledged::{DeliveryProof, Heap, SlotState};
 use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::standing::{Standing, Standings};
-use crate::state::rows::verification::{self, VerificationRow, VerifiedTable};
+use crate::state::rows::verification::{VerificationRow, VerifiedTable};
 use crate::state::rows::watermark::{Watermark, statistics_since};
 use crate::state::undelivered::unverified::{self, Listed};
+use crate::verification::judgement::{Answer, Fate, Policy, RowFacts, judge};
+use crate::verification::verdict::Verdict;
 
 /// A slot that streams some of the tables.
 pub(super) struct Stream {
@@ -71,6 +73,8 @@ struct SlotRules {
     is_compared: Condition,
     /// That the row can no longer be compared, and is neither listed nor released.
     is_incomparable: Condition,
+    /// Whether it can have listed events by an earlier id column.
+    had_other_id: bool,
 }
 
 pub(super) struct TableRules<'a> {
@@ -151,19 +155,8 @@ impl<'a> TableRules<'a> {
             let mut covered = present.clone();
             covered.inherit(verified, FullXid::MAX);
             let is_passed = Condition::precedes(stream.verified_before());
-            let release = verification::last_release(client, name).await?;
-            let is_streamed = standings.any("true", |standing| standing != Standing::Polled);
-            let mut is_incomparable = covered
-                .incomparable
-                .condition(release)
-                .and(&Condition::new(is_streamed));
-            // `cutover --after-id` only assumes that the poller has delivered the rows up to that id.
-            if index == 0
-                && let Some(is_assumed) = standings.is_polled_up_to_last_id()
-                && !milestones::is_released_since_cutover(client, name).await?
-            {
-                is_incomparable = is_incomparable.or(&Condition::new(is_assumed));
-            }
+            let is_incomparable =
+                incomparable::unlisted_rows(client, name, verified, &standings, index == 0).await?;
             slots.push(SlotRules {
                 name: name.clone(),
                 list,
@@ -173,6 +166,7 @@ impl<'a> TableRules<'a> {
                     false => is_passed.and(&covered.is_outside_backlog(&oids)),
                 },
                 is_incomparable,
+                had_other_id: verified.is_some_and(|table| table.had_other_id),
             });
         }
         let might_match_by_update = if !filters.has_other_columns(client, table, oid).await? {
@@ -240,7 +234,7 @@ impl<'a> TableRules<'a> {
 
     fn reason_of_standing(&self) -> String {
         let by_standing = Standing::VARIANTS.iter().filter_map(|&standing| {
-            let reason = reason_sql(undelivered(standing)?);
+            let reason = reason_sql(kept_despite_record(standing)?);
             Some(format!(" WHEN {} THEN {reason}", standing as i32))
         });
         let is_repeated = self.standings.has_unpublished_entry();
@@ -255,7 +249,10 @@ impl<'a> TableRules<'a> {
 
     /// Returns the conditions under which a slot keeps a row that it has confirmed. The first one counts.
     fn rules_of(&self, slot: &SlotRules) -> [(Condition, KeepReason); 5] {
-        let has_problem = self.is_listed(slot, Listed::Problem);
+        let mut has_problem = self.is_listed(slot, Listed::Problem);
+        if slot.had_other_id {
+            has_problem = has_problem.or(&self.is_listed(slot, Listed::ProblemOfKey));
+        }
         let awaits_pass = (!&slot.is_compared).or(&self.is_listed(slot, Listed::Postponed));
         let is_incomparable = slot
             .is_incomparable
@@ -293,17 +290,13 @@ impl<'a> TableRules<'a> {
     }
 }
 
-/// Returns the reason to keep a row with this standing, or `None` if it is delivered.
-fn undelivered(standing: Standing) -> Option<KeepReason> {
-    match standing {
-        Standing::Acknowledged | Standing::Polled | Standing::DeadLetter => None,
-        Standing::Parked => Some(KeepReason::Parked),
-        Standing::Skipped | Standing::PartialDeadLetter => Some(KeepReason::Skipped),
-        Standing::NotStreamed => Some(KeepReason::NotStreamed),
-        Standing::Disputed => Some(KeepReason::RepeatedId),
-        Standing::Pollers | Standing::Bypassed | Standing::Unproven => {
-            Some(KeepReason::Undelivered)
-        }
+/// Returns the reason to keep a row with this standing, although a pass has had no objection to it.
+fn kept_despite_record(standing: Standing) -> Option<KeepReason> {
+    let answer = Answer::There(Verdict::Present);
+    match judge(answer, RowFacts::confirmed(standing), Policy::default()).fate {
+        Fate::Delete => None,
+        Fate::Keep(reason) => Some(reason),
+        Fate::Report => Some(KeepReason::Unverified),
     }
 }
 

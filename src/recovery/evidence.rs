@@ -369,13 +369,25 @@ impl Examination<'_, '_> {
 
     async fn counted_deletes(&self) -> Result<Option<Diagnostic>> {
         let facts = RecoveryFacts::read(self.transaction, self.rows.config).await?;
-        let mut found = unexplained_deletes(self.transaction, &self.rows.oids()).await?;
-        found.retain(|deletes| !facts.may_be_pruned || self.is_replacement(deletes.oid));
-        Ok(found.first().map(|deletes| {
-            let reset = format!("SELECT pg_stat_reset_single_table_counters({})", deletes.oid);
-            let lead = "after this recovery, and once nothing but prune deletes rows, a superuser can allow later automatic recoveries with";
-            let step = Step::with(lead, Command::sql(&reset)).by(Role::Superuser);
-            Diagnostic::new(deletes.to_string()).with_step(step.giving_up("discards this evidence"))
+        let (rows, may_be_pruned) = (&self.rows, |oid| {
+            facts.may_be_pruned && !self.is_replacement(oid)
+        });
+        let (oids, position) = (rows.oids(), rows.plan.position);
+        let found = unexplained_deletes(
+            self.transaction,
+            rows.config,
+            &oids,
+            position,
+            may_be_pruned,
+        );
+        Ok(found.await?.map(|deletes| {
+            let reset = deletes.lasting.first().map(|oid| {
+                let reset = format!("SELECT pg_stat_reset_single_table_counters({oid})");
+                let lead = "after this recovery, and once nothing but prune deletes rows, a superuser can allow later automatic recoveries with";
+                let step = Step::with(lead, Command::sql(&reset)).by(Role::Superuser);
+                step.giving_up("discards this evidence")
+            });
+            Diagnostic::new(deletes.to_string()).with_steps(reset)
         }))
     }
 

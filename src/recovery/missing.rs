@@ -11,6 +11,7 @@ use crate::core::outbox_config::Time;
 use crate::error::Result;
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::{
+    blanked,
     gaps::NumberGaps,
     gaps::numbers_consecutively,
     reading::{READ_TABLE, Scan},
@@ -30,6 +31,7 @@ use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::D
 use crate::recovery::{memory, report::RecoveryReport, rows::OutboxRows, topics::Findings};
 use crate::state::milestones::{accepted_losses, predates_takeover};
 use crate::state::slot::forks::CLOCK_SKEW;
+use crate::state::slot::mappings::Mappings;
 use crate::state::slot::position;
 use crate::state::slot::recovery::{RewrittenTable, rewritten_tables};
 
@@ -58,6 +60,10 @@ pub(super) async fn find_missing(
         Some(_) => Vec::new(),
         None => rewritten_tables(transaction, &rows.config.postgres.slot, &rows.oids()).await?,
     };
+    let mappings = match &plan.row {
+        Some(row) => Mappings::read(transaction, rows.config, row).await?,
+        None => Mappings::default(),
+    };
     let mut search = Search {
         since: plan
             .backlog
@@ -70,6 +76,9 @@ pub(super) async fn find_missing(
         },
         predates_takeover: predates_takeover(transaction, &rows.config.postgres.slot).await?,
         rewritten,
+        mappings,
+        has_lost_proof: plan.has_lost_proof(now),
+        renumbered: Vec::new(),
         tables: Vec::new(),
         without_values: Vec::new(),
         unidentifiable: Vec::new(),
@@ -105,7 +114,8 @@ pub(super) async fn find_missing(
         SafeBound::new(transaction, covered.and_then(|passed| passed.covers_until)).await?;
     let decision = Decision {
         safe_bound,
-        has_lost_proof: plan.has_lost_proof(now),
+        has_lost_proof: search.has_lost_proof,
+        renumbered: search.renumbered,
         has_start: search.since.is_some(),
         unidentifiable: search.unidentifiable,
         found: &search.found,
@@ -135,6 +145,11 @@ struct Search<'a, 'r> {
     /// The SQL condition that row `r` is older than a takeover from another publisher.
     predates_takeover: String,
     rewritten: Vec<RewrittenTable>,
+    mappings: Mappings,
+    /// Whether a table was replaced, or a partition attached again.
+    has_lost_proof: bool,
+    /// The events that can have been published with the id of another column.
+    renumbered: Vec<Digest>,
     tables: Vec<TableSearch>,
     found: Findings,
     /// The rows that any record with their fingerprint matches.
@@ -168,13 +183,25 @@ impl Search<'_, '_> {
         }
         let event = &stored.standings.event;
         let is_sealed = sealed.as_deref().unwrap_or("false");
-        let any_value = any_value(self.rows, stored, &self.predates_takeover);
         let has_pollers = stored.standings.owner_column.is_some();
         let is_counted = format!("SELECT {}", has_updates("$1::oid"));
         let is_counted = is_checked
             && transaction
                 .one(READ_TABLE, &is_counted, &[&stored.oid])
                 .await?;
+        let mut any_value = any_value(self.rows, stored, &self.predates_takeover);
+        // An id that names only one event also identifies a row whose payload was changed afterwards.
+        if is_counted
+            && !self.has_lost_proof
+            && blanked::has_lasting_ids(transaction, config, &config.tables[table]).await?
+        {
+            any_value = match config.prune.compare_values {
+                true => format!("({any_value} OR {})", blanked::is_blank(event)),
+                false => "true".to_owned(),
+            };
+        }
+        let id_change = self.mappings.changes(&config.tables[table]).id;
+        let renumbered_before = id_change.before_or_all().filter(|_| is_checked);
         let [is_passed, is_rewritten, is_updated] = match is_checked {
             true => may_be_published(self.rows, stored, &self.rewritten, is_counted),
             false => ["false"; 3].map(String::from),
@@ -234,6 +261,9 @@ impl Search<'_, '_> {
                 has_avro_values && !any_value,
                 is_rewritten,
             );
+            if renumbered_before.is_some_and(|before| origin.xid < before || is_rewritten) {
+                self.renumbered.push(event);
+            }
             has_values |= !any_value;
             self.without_values.extend(any_value.then_some(Candidate {
                 fingerprint: label.digest,

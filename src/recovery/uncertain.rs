@@ -21,6 +21,8 @@ pub(super) struct Decision<'a, 'r> {
     pub found: &'a Findings,
     /// The events that cannot be identified in a topic, with the name of their table.
     pub unidentifiable: Vec<(String, Vec<Digest>)>,
+    /// The events that can have been published with the id of another column.
+    pub renumbered: Vec<Digest>,
     /// Whether a time is known before which none of the events was published.
     pub has_start: bool,
     /// Whether the watermark does not count for some table that might have old rows.
@@ -132,6 +134,7 @@ impl Decision<'_, '_> {
         let topics = self.found.topics.values();
         let old = topics.flat_map(|topic| topic.expired.iter().chain(&topic.rewritten));
         let old = HashSet::<&Digest>::from_iter(old.chain(compacted));
+        let renumbered = HashSet::<Digest>::from_iter(self.renumbered.iter().copied());
         let (mut assumed, mut listed) = (Vec::new(), Vec::new());
         for (at, table) in self.rows.tables.iter().enumerate() {
             let bound = options.precedes_bound(transaction, &config.tables[at], table);
@@ -160,7 +163,8 @@ impl Decision<'_, '_> {
                     (labels.read(&row, 1)).and_then(|label| self.found.topics.get(&label.topic));
                 let might_be_old = !is_proven || old.contains(&event);
                 let might_be_delivered = topic
-                    .is_some_and(|topic| topic.is_incomplete && might_be_old || !labels.has_ids());
+                    .is_some_and(|topic| topic.is_incomplete && might_be_old || !labels.has_ids())
+                    || renumbered.contains(&event);
                 if might_be_delivered && !options.omit_unproven {
                     assumed.push(event);
                 } else {
@@ -225,6 +229,13 @@ impl Decision<'_, '_> {
                 )
             });
         }
+        let renumbered = std::mem::take(&mut self.renumbered);
+        self.ask(renumbered, true, |count| {
+            format!(
+                "{} not in the topic but might have been published with another id, because the id column was replaced",
+                counted_as(count, "event is", "events are")
+            )
+        });
         let found = self.found;
         if !(self.is_proven() || self.has_start || found.has_all_records()) {
             return self.ask(self.rows.events.missing_events(), true, |count| {

@@ -28,6 +28,7 @@ use crate::setup::{
 };
 use crate::state::audit::{self, InitDetail, InitDoneDetail};
 use crate::state::context::Context;
+use crate::state::rows::deletes::DeleteCount;
 use crate::state::rows::ownership;
 use crate::state::slot::updates::Intent;
 use crate::state::undelivered::not_streamed;
@@ -100,6 +101,8 @@ async fn create_slot_and_position(
 ) -> Result<RowCounts> {
     let (config, slot) = (ctx.config, ctx.slot_name());
     let mut rows = existing_rows::publisher(config, args).await?;
+    // The rows of these deletes were committed before the slot's first LSN.
+    let deletes = DeleteCount::read(ctx.client(), config).await?;
     let mut temporary = TemporarySlot::create(ctx).await?;
     let point = temporary.point;
 
@@ -161,6 +164,9 @@ async fn create_slot_and_position(
 
     temporary.persist(ctx).await?;
     audit::record(ctx.client(), slot, &InitDoneDetail { lsn: Some(lsn) }).await?;
+    if args.ownership_column.is_none() {
+        deletes.store_first(ctx.client(), slot).await?;
+    }
     outln!("created replication slot {slot}, position {point}");
     warn_of_unknown_order(ctx, &now).await?;
     if existing.recorded > 0 {

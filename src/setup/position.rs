@@ -11,7 +11,7 @@ use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::{publication::describe_suitable, split};
 use crate::state::audit::{self, AdoptSlotDetail};
 use crate::state::context::Context;
-use crate::state::rows::ownership;
+use crate::state::rows::{deletes::DeleteCount, ownership};
 use crate::state::slot::position;
 use crate::state::undelivered::owed::Owed;
 
@@ -99,6 +99,9 @@ pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Res
     };
     audit::record(&transaction, name, &detail).await?;
     transaction.commit().await.could_not(what)?;
+    // It applies once the position has passed it, because the slot can have the events of deleted rows.
+    let deletes = DeleteCount::read(ctx.client(), config).await?;
+    deletes.store_first(ctx.client(), name).await?;
     outln!(
         "adopted replication slot {name} at {confirmed}, publication {}",
         ctx.publication()

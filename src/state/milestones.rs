@@ -35,6 +35,12 @@ pub(crate) async fn set_up(
     Ok(writer.and_then(|writer| chronology.known(&writer)))
 }
 
+/// Returns whether a recovery has ever replaced the slot.
+pub(crate) async fn has_recovered(client: &impl Query, slot: &str) -> Result<bool> {
+    let last = last_writer(client, slot, "action = 'recover'").await?;
+    Ok(last.is_some())
+}
+
 /// Returns an SQL condition that row `r` is older than the [`takeover`].
 pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result<String> {
     let takeover = takeover(client, slot).await?;

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, fmt::Display};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use tokio_postgres::Client;
 
 use super::slot::refusal::LastRefusal;
@@ -37,6 +38,14 @@ pub(crate) enum NoteKind {
     Origin,
     /// The transaction that wrote a catalog row: see [`crate::state::chronology::catalog`].
     Catalog,
+    /// The settings with which a table's records are built: see [`crate::state::slot::mappings`].
+    Mapping,
+    /// What the stream has shown about the age of rows: see [`crate::state::rows::ages`].
+    Ages,
+    /// PostgreSQL's count of deletes at a watermark: see [`crate::state::rows::deletes`].
+    Deletes,
+    /// The number of rows that pruning has tried to delete from a table or partition.
+    Pruned,
 }
 
 impl NoteKind {
@@ -56,6 +65,10 @@ impl NoteKind {
             Self::Pruning => "the result of pruning",
             Self::Origin => "the origin of the watermarks",
             Self::Catalog => "the age of the catalog rows",
+            Self::Mapping => "the settings of the records that workers have published",
+            Self::Ages => "the transactions that have updated older rows",
+            Self::Deletes => "the count of deleted rows",
+            Self::Pruned => "the count of pruned rows",
         };
         format!("{verb} {subject}")
     }
@@ -116,6 +129,13 @@ impl NoteKind {
             .write(&self.what("delete"), sql, &[&self.prefix(slot), &names])
             .await
     }
+}
+
+/// Returns a hash that can stand for any text in a note. A note must fit into an index entry, and its name
+/// cannot contain a slash.
+pub(super) fn hashed_name(text: &str) -> String {
+    let hash = Sha256::digest(text);
+    String::from_iter(hash[..16].iter().map(|byte| format!("{byte:02x}")))
 }
 
 /// The name of the note of a blocked event; each slot has at most one.

@@ -3,9 +3,11 @@
 pub(crate) mod consistent_point;
 pub(crate) mod diagnosis;
 pub(crate) mod forks;
+pub(crate) mod mappings;
 pub(crate) mod position;
 pub(crate) mod recovery;
 pub(crate) mod refusal;
+pub(crate) mod session_start;
 pub(crate) mod snapshot;
 pub(crate) mod split;
 pub(crate) mod twins;

@@ -2,17 +2,17 @@
 
 mod obstacle;
 
-use std::collections::BTreeSet;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::obstacle::{Events, Obstacle};
 use super::{summary::Summary, verdict::Verdict};
 use crate::config::Config;
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, Step};
+use crate::output::outln;
 use crate::state::rows::verification::{VerificationStatus, release_step};
 
-/// What an operator can do. `Display` prints the obstacle and each step on a line of its own.
+/// What an operator can do.
 #[derive(Default)]
 pub(crate) struct Advice {
     /// Why the usual command is not among the steps.
@@ -48,21 +48,30 @@ impl Advice {
                     Step::with(
                         "to see whether that affects these events, and how to release them, run",
                         Command::tailer(usual).flag("--dry-run"),
-                    ).followed_by("; if it does not, omit --dry-run"),
+                    )
+                    .followed_by("; if it does not, omit --dry-run"),
                     Step::new(
                         "if consumers lack the state of a key, let the application write a new event for it",
                     ),
                 ],
             ),
-            Obstacle::Rekeyed { table, ids } => (
-                "the key of missing events has changed since they were listed, so repair does not publish them".to_owned(),
-                steps_for_rekeyed(&table, &ids),
+            Obstacle::LostDeadLetters(ids) => (
+                "Kafka has lost dead letters, whose events repair does not publish".to_owned(),
+                steps_for_dead_letters(&ids),
             ),
             Obstacle::WithoutRows => (
-                "no row has the id and the key of a listed event, so repair cannot clear it".to_owned(),
-                vec![Step::new(
-                    "if consumers need an event whose row is gone, let the application send its key's current state",
-                )],
+                "no row has the id and the key of a listed event, so repair cannot clear it"
+                    .to_owned(),
+                vec![
+                    Step::with(
+                        "if its partition was detached, attach that again, and then run",
+                        Command::tailer("repair"),
+                    )
+                    .giving_up("puts the event behind newer ones"),
+                    Step::new(
+                        "if consumers need an event whose row is gone, let the application send its key's current state",
+                    ),
+                ],
             ),
         };
         Advice {
@@ -79,13 +88,13 @@ impl Advice {
         }
         problem.with_steps(self.steps)
     }
-}
 
-impl fmt::Display for Advice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Prints the obstacle and each step on a line of its own.
+    pub(crate) fn print(&self) {
         let steps = self.steps.iter().map(Step::text);
-        let lines = Vec::from_iter(self.obstacle.as_deref().into_iter().chain(steps));
-        f.write_str(&lines.join("\n"))
+        for line in self.obstacle.as_deref().into_iter().chain(steps) {
+            outln!("{line}");
+        }
     }
 }
 
@@ -123,8 +132,9 @@ pub(crate) async fn for_listed(config: &Config, verdicts: BTreeSet<&String>) -> 
         let setting = Step::new(
             "if the application changes rows after their publication, set prune.compare_values = false and restart the worker",
         );
-        let setting =
-            setting.giving_up("then accepts a record with the event's key and id as proof");
+        let setting = setting.giving_up(
+            "lets prune delete a row whose record has another value, even if that is another event with the same key and id",
+        );
         advice.steps.insert(0, setting);
     }
     Some(advice)
@@ -163,20 +173,15 @@ fn repair_step() -> Step {
     ).lossy()
 }
 
-/// No record can clear these entries, because they have the former key.
-fn steps_for_rekeyed(table: &str, ids: &[String]) -> Vec<Step> {
-    let select = |subcommand| {
-        let command = Command::tailer(subcommand).option("--table", table);
-        ids.iter().fold(command, |it, id| it.option("--id", id))
+/// Returns the steps that publish these events, whose `ids` are grouped by table, and then clear them.
+fn steps_for_dead_letters(ids: &BTreeMap<String, Vec<String>>) -> Vec<Step> {
+    let publish = |(table, ids): (&String, &Vec<String>)| {
+        let command = Command::tailer("backfill --include-dead-letters").option("--table", table);
+        let command = ids.iter().fold(command, |it, id| it.option("--id", id));
+        Step::with("once the events can be published, run", command)
+            .giving_up("puts them behind newer events")
     };
-    let release = select("unverified --release").option("--reason", "republished");
-    vec![
-        Step::with(
-            "if consumers lack them, publish them under their new key with",
-            select("backfill"),
-        )
-        .giving_up("puts them behind newer events and can roll their keys back"),
-        Step::with("once that has succeeded, run", release)
-            .giving_up("lets prune delete their rows"),
-    ]
+    let clear = Step::with("then clear them with", Command::tailer("repair"))
+        .giving_up("also publishes any missing events, after newer ones of their key");
+    ids.iter().map(publish).chain([clear]).collect()
 }

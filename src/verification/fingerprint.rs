@@ -37,7 +37,9 @@ pub(super) struct RecordEntry {
     pub fingerprint: Fingerprint,
     pub offset: i64,
     pub partition: i32,
-    pub is_republished: u32,
+    pub is_republished: u16,
+    /// Whether it can be from a history that the database has lost, whose ids might have been issued again.
+    pub precedes_fork: u16,
     /// The id in the value's Avro header, or 0.
     pub schema_id: u32,
     /// [`RecordEntry::OTHER_KEY_SCHEMA`], [`RecordEntry::UNCERTAIN_KEY`], or 0.

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use tokio_postgres::{Client, Transaction};
 
+use super::listed::ListedEvents;
 use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
+use crate::core::fork::Fork;
 use crate::core::record::Partitioner;
 use crate::error::{ErrorKind, Result};
 use crate::outbox::catch_up::wait_until_published;
@@ -19,10 +21,12 @@ use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::xid::{FullXid, Xid};
 use crate::state::audit::Destinations;
 use crate::state::chronology::Chronology;
+use crate::state::rows::ages::RowAges;
 use crate::state::rows::verification;
-use crate::state::rows::watermark::{self, Watermark};
-use crate::state::slot::position;
+use crate::state::rows::watermark::{self, Watermark, WatermarkTime};
+use crate::state::slot::mappings::Mappings;
 use crate::state::slot::position::destinations::EarlierDestinations;
+use crate::state::slot::{forks, position};
 use crate::state::{audit, milestones};
 
 /// The state of the stream at the time of the snapshot in which the rows are read.
@@ -37,10 +41,13 @@ pub(super) struct StreamHistory {
     /// have never moved.
     pub earlier_partitioners: Vec<Partitioner>,
     pub earlier_destinations: EarlierDestinations,
+    pub mappings: Mappings,
+    pub ages: RowAges,
+    pub forks: Vec<Fork>,
     /// The transaction ids below which rows need no record, by topic.
     accepted_losses: BTreeMap<String, i64>,
-    /// The name under which `outbox_tailer.unverified` lists missing events, if there are any.
-    pub missing_list: Option<String>,
+    /// The slot's entries in `outbox_tailer.unverified`, if there are missing events among them.
+    pub missing_list: Option<ListedEvents>,
     /// The partition counts that the worker's partitioner uses, or would use.
     partition_counts: BTreeMap<String, i32>,
     next_xid: FullXid,
@@ -51,9 +58,7 @@ pub(super) struct StreamHistory {
     /// The transaction that first set the stream up, or 0.
     pub set_up_xid: i64,
     pub chronology: Chronology,
-    /// The `xmax` of each watermark with its time, in ascending order. A transaction with that id or
-    /// a greater one committed after that time.
-    watermarks: Vec<(FullXid, i64)>,
+    watermarks: Vec<WatermarkTime>,
 }
 
 impl StreamHistory {
@@ -104,8 +109,15 @@ impl StreamHistory {
             history.set_up_xid = set_up.map_or(0, |xid| xid.0);
             let destinations = Destinations::read(client, slot).await?;
             history.earlier_destinations = destinations.earlier(client, config, &row).await?;
-            // A pass raises no alarm over an accepted loss.
+            history.mappings = Mappings::read(client, config, &row).await?;
+            history.ages = RowAges::read(client, slot, &row).await?;
+            history
+                .ages
+                .distrust_before(updates_since(client, config, chronology).await?);
+            history.forks = forks::stored(client, slot).await?;
             if is_for_pruning {
+                history.mappings.require_used()?;
+                // A pass raises no alarm over an accepted loss.
                 for (topic, writer) in milestones::accepted_losses(client, slot).await? {
                     if let Some(xid) = chronology.known(&writer) {
                         history.accepted_losses.insert(topic, xid.0);
@@ -116,12 +128,13 @@ impl StreamHistory {
                 history.earlier_partitioners = row.partitioners;
             }
             history.partition_counts = row.partitions;
-            history.watermarks = watermark::times(client, slot).await?;
-            if !is_for_pruning {
-                let verified = verification::read(client, slot).await?;
-                history.missing_list = verified
-                    .filter(|row| row.status.unverified_events.contains_key("missing"))
-                    .map(|row| row.name);
+            history.watermarks = watermark::snapshots(client, slot).await?;
+            if !is_for_pruning
+                && let Some(verified) = verification::read(client, slot).await?
+                && verified.status.unverified_events.contains_key("missing")
+            {
+                history.missing_list =
+                    Some(ListedEvents::read(client, config, &verified.name).await?);
             }
             history.filters = RowFilters::of(client, config).await?;
         }
@@ -159,12 +172,35 @@ impl StreamHistory {
     /// Returns the earliest time at which a streamed event can have been committed, given the id of
     /// the transaction that inserted it, if that is known.
     pub(super) fn earliest_commit_ms(&self, xid: Option<i64>) -> i64 {
-        let earlier = self
-            .watermarks
-            .partition_point(|&(xmax, _)| Some(xmax.0) <= xid);
-        let taken_ms = self.watermarks[..earlier]
-            .last()
-            .map(|&(_, taken_ms)| taken_ms);
+        let earlier = (self.watermarks).partition_point(|it| Some(it.xmax.0) <= xid);
+        let taken_ms = self.watermarks[..earlier].last().map(|it| it.at_ms);
         taken_ms.or(self.set_up_ms).unwrap_or(i64::MIN)
     }
+
+    /// Returns a time by which a transaction had ended.
+    pub(super) fn latest_commit_ms(&self, xid: i64) -> i64 {
+        let later = self.watermarks.partition_point(|it| it.xmin.0 <= xid);
+        self.watermarks.get(later).map_or(i64::MAX, |it| it.at_ms)
+    }
+
+    /// Works like [`Self::earliest_commit_ms`] for the time at which the event was published. That is much
+    /// later if no worker was running.
+    pub(super) fn earliest_publication_ms(&self, xid: Option<i64>) -> i64 {
+        let started_ms = xid.and_then(|xid| self.ages.published_after_ms(FullXid(xid)));
+        (self.earliest_commit_ms(xid)).max(started_ms.unwrap_or(i64::MIN))
+    }
+}
+
+/// Returns the transaction since which the publication has included updates, or [`FullXid::MAX`] if it does not.
+async fn updates_since(
+    client: &Client,
+    config: &Config,
+    chronology: &Chronology,
+) -> Result<FullXid> {
+    let sql = "SELECT xmin FROM pg_publication WHERE pubname::text = $1 AND pubupdate";
+    let name = &config.postgres.publication;
+    let xmin = client
+        .optional("read the publication", sql, &[name])
+        .await?;
+    Ok(xmin.map_or(FullXid::MAX, |xmin| chronology.of_catalog_row(xmin)))
 }

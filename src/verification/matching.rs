@@ -1,8 +1,15 @@
 //! Joins the sorted rows with the sorted records, and checks the order of each key.
 
+use std::collections::HashMap;
+
 use bytemuck::{Pod, Zeroable};
 
+use super::answer;
+use super::compaction::{CompactionSearch, RecordKey};
+use super::dead_letters;
 use super::fingerprint::{RecordEntry, RecordHasher};
+use super::history::StreamHistory;
+use super::judgement::{Answer, Judgement, Policy, judge};
 use super::names::{EventNames, NameRef};
 use super::records::TopicLog;
 use super::row_entry::{RowEntry, RowFlag};
@@ -12,78 +19,139 @@ use super::verdict::{Verdict, VerdictClass};
 use crate::error::Result;
 use crate::outbox::matching::{Comparable, Match, assign};
 use crate::outbox::record_schemas::{RecordSchemas, value_encodings};
+use crate::state::rows::standing::Standing;
 
-/// Decides for every row whether its record is present and in order.
-pub(super) fn match_records(
-    rows: Sorter<RowEntry>,
-    records: Sorter<RecordEntry>,
-    keys: SmallSorter<u64>,
-    logs: &[TopicLog],
-    mut schemas: RecordSchemas,
-    hasher: &RecordHasher,
-    summary: &mut Summary,
-) -> Result<()> {
-    let mut results = Sorter::<OrderEntry>::with_memory(rows.memory());
-    let mut doubtful = SmallSorter::<MaybeCompacted>::default();
-    let mut rows = rows.into_sorted()?;
-    let mut records = records.into_sorted()?;
-    let mut same_rows = Vec::new();
-    let mut same_records = Vec::new();
-    let mut copies = Vec::new();
-    let mut present_values = Vec::new();
-    while let Some(identity) = rows.peek().map(|row| row.fingerprint.identity) {
-        same_rows.clear();
-        same_records.clear();
-        present_values.clear();
-        while let Some(row) = rows.pop_if(|row| row.fingerprint.identity == identity)? {
-            same_rows.push(row);
+/// Gives each row its judgement.
+pub(super) struct Matcher<'a> {
+    pub logs: &'a [TopicLog],
+    pub history: &'a StreamHistory,
+    pub hasher: &'a RecordHasher,
+    pub schemas: RecordSchemas,
+    /// The answers for the rows that have a dead letter.
+    pub letters: HashMap<NameRef, Answer>,
+    pub ignores_values: bool,
+}
+
+impl Matcher<'_> {
+    /// Adds the rows from which no record can be built.
+    pub(super) fn add_unpublishable(
+        &self,
+        rows: SmallSorter<RowEntry>,
+        summary: &mut Summary,
+    ) -> Result<()> {
+        let mut rows = rows.into_sorted()?;
+        while let Some(row) = rows.pop()? {
+            let judgement = self.judge(&row, Answer::CannotTell(Verdict::Unpublishable), None);
+            summary.add(row.name, judgement, None, false)?;
         }
-        while let Some(record) = records.pop_if(|record| record.fingerprint.identity <= identity)? {
-            if record.fingerprint.identity == identity {
-                same_records.push(record);
-            }
-        }
-        if same_rows.iter().any(|row| row.has(RowFlag::AvroValue)) {
-            match_avro_values(
-                &same_rows,
-                &mut same_records,
-                &summary.names,
-                &mut schemas,
-                hasher,
-            )?;
-        }
-        // There are several rows only if tables on one topic use the same key and id.
-        // If identical rows have too few records, the selected ones must not be called present.
-        same_rows.sort_by_key(|row| (row.fingerprint, row.partition, row.has(RowFlag::Selected)));
-        assign(&same_rows, &mut same_records, &mut copies, |row, found| {
-            if !row.has(RowFlag::Selected) {
-                return Ok(());
-            }
-            if let Match::Own(copies) | Match::Shared(copies) = found {
-                summary.duplicates += copies.len() as u64 - 1;
-                present_values.push(row.fingerprint.value);
-            }
-            let log = &logs[row.topic as usize];
-            let without_copy = |other| OrderEntry::unordered(row, explain(row, other, log), other);
-            let entry = match found {
-                Match::Own(copies) => OrderEntry::present(row, copies, log),
-                Match::Shared(copies) => {
-                    OrderEntry::unordered(row, Verdict::UnknownOrder, copies.first())
-                }
-                Match::Different(other) => without_copy(Some(other)),
-                Match::Absent => without_copy(None),
-            };
-            if entry.verdict == Verdict::Compaction as u8 && needs_other_record(row, log) {
-                let record_key = row.record_key;
-                return doubtful.push(MaybeCompacted { record_key, entry });
-            }
-            results.push(entry)
-        })?;
-        summary.similar_records += count_similar(&same_records, &present_values);
+        Ok(())
     }
-    drop((rows, records)); // the next step needs their memory
-    decide_compaction(doubtful, keys, &mut results)?;
-    check_order(results, summary)
+
+    /// Decides for every row whether its record is present and in order.
+    pub(super) fn match_records(
+        &mut self,
+        rows: Sorter<RowEntry>,
+        records: Sorter<RecordEntry>,
+        keys: SmallSorter<RecordKey>,
+        summary: &mut Summary,
+    ) -> Result<()> {
+        let mut results = Sorter::<OrderEntry>::with_memory(rows.memory());
+        let mut compaction = CompactionSearch::default();
+        let mut rows = rows.into_sorted()?;
+        let mut records = records.into_sorted()?;
+        let mut same_rows = Vec::new();
+        let mut same_records = Vec::new();
+        let mut copies = Vec::new();
+        let mut present_values = Vec::new();
+        while let Some(identity) = rows.peek().map(|row| row.fingerprint.identity) {
+            same_rows.clear();
+            same_records.clear();
+            present_values.clear();
+            while let Some(row) = rows.pop_if(|row| row.fingerprint.identity == identity)? {
+                same_rows.push(row);
+            }
+            while let Some(record) =
+                records.pop_if(|record| record.fingerprint.identity <= identity)?
+            {
+                if record.fingerprint.identity == identity {
+                    same_records.push(record);
+                }
+            }
+            if same_rows.iter().any(|row| row.has(RowFlag::AvroValue)) {
+                match_avro_values(
+                    &same_rows,
+                    &mut same_records,
+                    &summary.names,
+                    &mut self.schemas,
+                    self.hasher,
+                )?;
+            }
+            // There are several rows only if tables on one topic use the same key and id.
+            // If identical rows have too few records, the selected ones must not be called present.
+            same_rows
+                .sort_by_key(|row| (row.fingerprint, row.partition, row.has(RowFlag::Selected)));
+            assign(&same_rows, &mut same_records, &mut copies, |row, found| {
+                let log = &self.logs[row.topic as usize];
+                let (answer, records) = match found {
+                    Match::Own(copies) => (Answer::There(Verdict::Present), copies),
+                    Match::Shared(copies) => (Answer::There(Verdict::UnknownOrder), copies),
+                    Match::Different(other) => (
+                        answer::with_other_record(row, other, log),
+                        std::slice::from_ref(other),
+                    ),
+                    Match::Absent => (answer::without_record(row, log), &[][..]),
+                };
+                let is_there = matches!(answer, Answer::There(_));
+                compaction.add_row(row, if is_there { records } else { &[] }, log)?;
+                if !row.has(RowFlag::Selected) {
+                    return Ok(());
+                }
+                if let Match::Own(copies) | Match::Shared(copies) = found {
+                    summary.duplicates += copies.len() as u64 - 1;
+                    present_values.push(row.fingerprint.value);
+                }
+                if answer == Answer::CannotTell(Verdict::Compaction) && row.facts(0).needs_record()
+                {
+                    return compaction.add_doubt(row);
+                }
+                let judgement = self.judge(row, answer, Some(log));
+                results.push(match found {
+                    Match::Own(copies) => OrderEntry::present(row, judgement, copies, log),
+                    _ => OrderEntry::unordered(row, judgement, records.first()),
+                })
+            })?;
+            summary.similar_records += count_similar(&same_records, &present_values);
+        }
+        drop((rows, records)); // the next step needs their memory
+        compaction.decide(keys, self.logs, self.history, |row, answer| {
+            let judgement = self.judge(row, answer, self.logs.get(row.topic as usize));
+            results.push(OrderEntry::unordered(row, judgement, None))
+        })?;
+        check_order(results, summary)
+    }
+
+    /// Judges a row by the `answer` of its topic, or by that of its dead letter.
+    fn judge(&self, row: &RowEntry, mut answer: Answer, log: Option<&TopicLog>) -> Judgement {
+        let mut facts = row.facts(0);
+        if let (Answer::CannotTell(Verdict::Retention), Some(log)) = (answer, log) {
+            let xid = self.history.widen(row.xmin.into());
+            let inserted_by = row.has(RowFlag::HasOriginalXid).then_some(xid);
+            let published_ms = self.history.earliest_publication_ms(inserted_by);
+            facts.age_ms = log.read_at_ms.saturating_sub(published_ms);
+        }
+        let has_copy = matches!(
+            answer,
+            Answer::There(Verdict::Present | Verdict::UnknownOrder)
+        );
+        if facts.standing == Standing::DeadLetter && !has_copy {
+            answer = (self.letters.get(&row.name).copied()).unwrap_or(dead_letters::UNKNOWN);
+        }
+        let policy = Policy {
+            topic: log.and_then(|log| log.retention),
+            ignores_values: self.ignores_values,
+        };
+        judge(answer, facts, policy)
+    }
 }
 
 /// Counts the records that a second producer might have written for a present row. `unclaimed` are
@@ -97,39 +165,6 @@ fn count_similar(unclaimed: &[RecordEntry], present_values: &[u64]) -> u64 {
                 .is_ok()
     });
     similar.count() as u64
-}
-
-/// A row whose absence compaction explains only if its key has another record.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
-#[repr(C)]
-struct MaybeCompacted {
-    record_key: u64,
-    entry: OrderEntry,
-}
-
-/// Returns whether only another record of the row's key would show that compaction can have removed
-/// its own. Without the topic's settings, transaction markers look like the gaps that it leaves.
-fn needs_other_record(row: &RowEntry, log: &TopicLog) -> bool {
-    let may_have_other_bytes =
-        row.has(RowFlag::SeveralKeySchemas) || row.has(RowFlag::HeadersRetyped);
-    log.has_unknown_settings() && !row.has(RowFlag::Tombstones) && !may_have_other_bytes
-}
-
-/// Adds the rows to `results`, as missing unless their key is among `keys`.
-fn decide_compaction(
-    rows: SmallSorter<MaybeCompacted>,
-    keys: SmallSorter<u64>,
-    results: &mut Sorter<OrderEntry>,
-) -> Result<()> {
-    let (mut rows, mut keys) = (rows.into_sorted()?, keys.into_sorted()?);
-    while let Some(mut row) = rows.pop()? {
-        while keys.pop_if(|key| *key < row.record_key)?.is_some() {}
-        if keys.peek() != Some(&row.record_key) {
-            row.entry.verdict = Verdict::Missing as u8;
-        }
-        results.push(row.entry)?;
-    }
-    Ok(())
 }
 
 /// Gives a record the value hash of a row whose payload it encodes as Avro. The payload is encoded
@@ -186,78 +221,6 @@ impl Comparable<RecordEntry> for RowEntry {
     }
 }
 
-/// Returns the verdict for a row without an exact copy. `other` has the same topic, key and id.
-fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdict {
-    let if_absent = Verdict::from_stored(row.if_absent);
-    let mut earlier = row.earlier_partitions(log.partitions.len());
-    match (if_absent, other) {
-        (Verdict::Missing, None)
-            if row.has(RowFlag::WasMissing)
-                && !log.partition(row.partition).has_open_transaction =>
-        {
-            Verdict::Missing
-        }
-        (Verdict::Missing, None) if row.has(RowFlag::EarlierTopic) => Verdict::EarlierTopic,
-        (Verdict::Missing, None) if row.has(RowFlag::EarlierCluster) => Verdict::EarlierCluster,
-        (Verdict::Missing, None) if row.has(RowFlag::EarlierFormat) => Verdict::EarlierFormat,
-        (Verdict::Missing, None) => {
-            // An earlier key schema can have put the record in any partition.
-            let others = match row.has(RowFlag::SeveralKeySchemas) {
-                true => Vec::from_iter(0..log.partitions.len() as i32),
-                false => Vec::from_iter(earlier),
-            };
-            let excuses = std::iter::once(row.partition)
-                .chain(others)
-                .map(|partition| log.explain_absence(partition, row.earliest_ms))
-                .filter(|&verdict| verdict != if_absent);
-            // Compaction comes last, because `decide_compaction` can rule it out.
-            let excuse = excuses.min_by_key(|&verdict| verdict == Verdict::Compaction);
-            excuse.unwrap_or(if_absent)
-        }
-        (Verdict::Missing | Verdict::NotSetUp, Some(record)) => {
-            if log.partition(row.partition).has_open_transaction {
-                Verdict::OpenTransaction
-            } else if record.key_match == RecordEntry::UNCERTAIN_KEY {
-                Verdict::UnknownSchema
-            } else if record.fingerprint == row.fingerprint {
-                if earlier.any(|partition| partition == record.partition) {
-                    Verdict::PartitionCountChanged
-                } else {
-                    Verdict::DifferentPartition
-                }
-            } else if row.has(RowFlag::AvroValue) && record.schema_id == RecordEntry::UNKNOWN_SCHEMA
-            {
-                Verdict::UnknownSchema
-            } else if row.has(RowFlag::WasMissing)
-                && record.fingerprint.value != row.fingerprint.value
-            {
-                // The record has arrived since, and is that of another event with this key and id.
-                Verdict::Missing
-            } else if is_explained_by_types(row, record) {
-                Verdict::TypeChanged
-            } else if row.has(RowFlag::EarlierFormat)
-                && record.fingerprint.value == row.fingerprint.value
-            {
-                Verdict::EarlierFormat
-            } else if row.has(RowFlag::MaybeUpdated) {
-                Verdict::RowUpdated
-            } else if record.fingerprint.value != row.fingerprint.value {
-                Verdict::DifferentValue
-            } else {
-                Verdict::DifferentHeaders
-            }
-        }
-        _ => if_absent,
-    }
-}
-
-/// Returns whether each part in which a record differs from its row can have had another type.
-fn is_explained_by_types(row: &RowEntry, record: &RecordEntry) -> bool {
-    let (built, found) = (row.fingerprint, record.fingerprint);
-    (built.value == found.value || row.has(RowFlag::ValueRetyped))
-        && (built.headers == found.headers || row.has(RowFlag::HeadersRetyped))
-}
-
 /// The result for one row so far. Entries sort by key, with the newest event first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 #[repr(C)]
@@ -270,7 +233,9 @@ struct OrderEntry {
     /// Whether a record after that of a newer event proves an inversion.
     is_order_exact: u8,
     might_have_holes: u8,
-    verdict: u8,
+    _padding: [u8; 5],
+    /// A stored [`Judgement`]. The order can change only its verdict.
+    judgement: u32,
     /// The partition of the record that was found, or -1.
     partition: i32,
     first_offset: i64,
@@ -280,7 +245,7 @@ struct OrderEntry {
 
 impl OrderEntry {
     /// Describes a row whose order is not checked. `other` is the record to name in the output.
-    fn unordered(row: &RowEntry, verdict: Verdict, other: Option<&RecordEntry>) -> Self {
+    fn unordered(row: &RowEntry, judgement: Judgement, other: Option<&RecordEntry>) -> Self {
         OrderEntry {
             key: if row.has(RowFlag::HasKey) {
                 row.key
@@ -289,7 +254,7 @@ impl OrderEntry {
             },
             reversed_order: row.order.map(|word| !word),
             is_order_exact: row.has(RowFlag::ExactOrder).into(),
-            verdict: verdict as u8,
+            judgement: judgement.to_stored(),
             partition: other.map_or(-1, |record| record.partition),
             first_offset: other.map_or(0, |record| record.offset),
             name: row.name,
@@ -298,7 +263,12 @@ impl OrderEntry {
     }
 
     /// Describes a row with these exact copies, which are sorted by offset.
-    fn present(row: &RowEntry, copies: &[RecordEntry], log: &TopicLog) -> Self {
+    fn present(
+        row: &RowEntry,
+        judgement: Judgement,
+        copies: &[RecordEntry],
+        log: &TopicLog,
+    ) -> Self {
         // Offsets are comparable only within a partition, and each key schema has its own. The
         // stream's record counts, and of those the one with an earlier schema.
         let preference =
@@ -311,13 +281,13 @@ impl OrderEntry {
         let has_key = row.has(RowFlag::HasKey);
         let mut comparable = (copies.iter()).filter(|copy| !has_key || copy.partition == partition);
         let first = comparable.next().unwrap_or(&copies[0]);
-        let is_accounted_for =
-            Verdict::from_stored(row.if_absent).class() == VerdictClass::AccountedFor;
+        let if_absent = Verdict::from(row.facts(0).standing);
+        let is_accounted_for = if_absent.class() == VerdictClass::AccountedFor;
         OrderEntry {
             is_checked: (has_key && !is_accounted_for && first.is_republished == 0).into(),
             might_have_holes: log.might_have_holes(partition).into(),
             last_offset: comparable.next_back().unwrap_or(first).offset,
-            ..OrderEntry::unordered(row, Verdict::Present, Some(first))
+            ..OrderEntry::unordered(row, judgement, Some(first))
         }
     }
 
@@ -374,8 +344,8 @@ fn check_order(entries: Sorter<OrderEntry>, summary: &mut Summary) -> Result<()>
             newer.clone_from(&seen);
             is_newer_present = is_any_present;
         }
-        let mut verdict = Verdict::from_stored(entry.verdict);
-        is_any_present |= verdict == Verdict::Present;
+        let mut judgement = Judgement::from_stored(entry.judgement);
+        is_any_present |= judgement.verdict == Verdict::Present;
         if entry.is_checked != 0 {
             let (newer, seen) = (
                 lowest(&mut newer, entry.partition),
@@ -394,15 +364,15 @@ fn check_order(entries: Sorter<OrderEntry>, summary: &mut Summary) -> Result<()>
                 .chain(entries.peek())
                 .any(|other| entry.rank() == other.rank());
             if is_late && entry.is_order_exact != 0 {
-                verdict = Verdict::OutOfOrder;
+                judgement.verdict = Verdict::OutOfOrder;
             } else if is_late || is_tied {
-                verdict = Verdict::UnknownOrder;
+                judgement.verdict = Verdict::UnknownOrder;
             }
             seen.first = seen.first.min(entry.first_offset);
             seen.last = seen.last.min(entry.last_offset);
         }
         let record = (entry.partition >= 0).then_some((entry.partition, entry.first_offset));
-        summary.add(entry.name, verdict, record, is_newer_present)?;
+        summary.add(entry.name, judgement, record, is_newer_present)?;
         previous = Some(entry);
     }
     Ok(())

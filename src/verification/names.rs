@@ -24,6 +24,8 @@ const NULL: u32 = u32::MAX;
 const MEMORY_BYTES: usize = 4 << 20;
 
 pub(super) struct ScannedTable {
+    /// The index of the table in the configuration.
+    pub index: usize,
     pub name: String,
     pub key_kind: InputKind,
     pub value_kind: InputKind,
@@ -116,6 +118,7 @@ mod tests {
         let mut names = EventNames::default();
         let add = |names: &mut EventNames, parts: Parts<&[u8]>| {
             names.tables.push(ScannedTable {
+                index: 0,
                 name: String::new(),
                 key_kind: InputKind::Text,
                 value_kind: InputKind::Text,

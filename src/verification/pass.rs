@@ -17,7 +17,7 @@
 
 mod backlog;
 mod comparison;
-mod outcome;
+mod detached;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
@@ -49,7 +49,7 @@ use crate::state::undelivered::lost_topics;
 pub(crate) use backlog::STEP_ROWS;
 pub(crate) use comparison::PassReport;
 use comparison::{Pass, PassTable};
-pub(super) use outcome::shows_record;
+pub(super) use detached::DetachedPartition;
 
 /// The command `prune` abandons its pass after this long. Its next run continues the backlog.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -258,9 +258,9 @@ async fn compare_new_rows(
         committed_before,
         counted_at,
         tables,
-        previous_offsets: previous.offsets,
+        previous_offsets: previous.offsets.clone(),
         cursor: VerificationCursor {
-            system_identifier: row.system_identifier,
+            system_identifier: row.system_identifier.clone(),
             timeline: row.timeline,
             tables: Vec::new(),
             verified_before: start.xmax,
@@ -282,6 +282,7 @@ async fn compare_new_rows(
         pass.add_to_backlog(previous.verified_before);
     }
     pass.work_off_backlog(i64::MAX).await?;
+    pass.compare_detached(&row, &previous).await?;
     // The last event might be a logical decoding message, which never had a row.
     let had_events = last_event_at > stored.finished_at && config.prefixes.is_empty();
     finish(pass, start.at, had_events).await
@@ -308,11 +309,11 @@ async fn compare_old_rows(
         tables: read_tables(config, client, &row, &previous).await?,
         previous_offsets: previous.offsets.clone(),
         cursor: VerificationCursor {
-            system_identifier: row.system_identifier,
+            system_identifier: row.system_identifier.clone(),
             timeline: row.timeline,
             tables: Vec::new(),
             verified_before: watermark.xid.max(previous.verified_before),
-            offsets: previous.offsets,
+            offsets: previous.offsets.clone(),
         },
         report: PassReport::default(),
     };
@@ -322,6 +323,7 @@ async fn compare_old_rows(
     }
     let until_ms = now_ms().saturating_sub(age.as_millis() as i64);
     pass.work_off_backlog(until_ms).await?;
+    pass.compare_detached(&row, &previous).await?;
     finish(pass, now - age, false).await.map(drop)
 }
 
@@ -361,6 +363,10 @@ async fn read_tables(
         let mut verified = VerifiedTable::of(client, table, oid).await?;
         let recorded = previous.table(&verified);
         verified.inherit(recorded, previous.verified_before);
+        if let Some(with_any_id) = previous.tables.iter().find(|table| table.oid == oid) {
+            verified.had_other_id = with_any_id.had_other_id || recorded.is_none();
+            verified.detached.clone_from(&with_any_id.detached);
+        }
         let mut untraced = Heap::of(client, table, &now).await?;
         untraced.retain(|heap| !heap.is_traced(row, &now));
         // A table or partition that arrives with rows can have been copied from another one.

@@ -11,6 +11,7 @@ use rdkafka::Offset;
 use rdkafka::message::{BorrowedMessage, Message as _};
 
 use super::avro_keys::AvroKeyMatcher;
+use super::compaction::RecordKey;
 use super::fingerprint::{RecordEntry, RecordHasher};
 use super::identity_filter::IdentityFilter;
 use super::row_entry::RowFlag;
@@ -19,12 +20,13 @@ use super::sorter::{SmallSorter, Sorter};
 use super::verdict::Verdict;
 use crate::config::KafkaConfig;
 use crate::core::avro::schema_id;
+use crate::core::fork::Fork;
 use crate::error::{Error, Result};
 use crate::kafka::admin::cluster::retention;
 use crate::kafka::admin::topics::Retention;
 use crate::kafka::reading::offsets::ask_twice;
 use crate::kafka::workarounds::headers::headers_of;
-use crate::outbox::topic::{Offsets, TopicReader, high_watermarks, wait_until_stable};
+use crate::outbox::topic::{Offsets, TopicReader, high_watermarks, origin, wait_until_stable};
 use crate::output::ProgressMeter;
 use crate::postgres::time::now_ms;
 
@@ -52,7 +54,8 @@ pub(super) struct RecordScope {
     /// Whether to read some records before [`RecordSpan::From`] too, in proportion to those after it.
     pub looks_back: bool,
     /// Whether to read the topics from their start despite [`RecordSpan::From`]. Unlike with
-    /// [`RecordSpan::Whole`], retention and compaction before those offsets explain no absence.
+    /// [`RecordSpan::Whole`], retention and compaction before those offsets explain the absence only of
+    /// rows that can be old.
     pub reads_whole_topics: bool,
     /// Whether to read only the partitions to which the rows are routed.
     pub is_limited_to_expected_partitions: bool,
@@ -92,8 +95,11 @@ pub(super) struct RecordReader {
     /// Whether the rows are still being scanned. The reader stops when the comparison drops this flag.
     pub is_scanning: Weak<AtomicBool>,
     pub records: Sorter<RecordEntry>,
-    /// The hashes of the keys that can have replaced a row's record, in the topics with unknown settings.
-    pub keys: SmallSorter<u64>,
+    /// The keys of the records that can have replaced a row's own.
+    pub keys: SmallSorter<RecordKey>,
+    /// The forks that recoveries have found, and whether a table takes its records' timestamps from a column.
+    pub forks: Vec<Fork>,
+    pub has_column_timestamps: bool,
     /// One for each of [`ScannedRows::topics`], and then for each further topic.
     pub logs: Vec<TopicLog>,
     pub avro_keys: AvroKeyMatcher,
@@ -197,7 +203,7 @@ impl RecordReader {
         let mut count = 0;
         for mut log in logs {
             let name = &log.name;
-            let needs_keys = log.has_unknown_settings() && self.scope.explains_absences();
+            let needs_keys = log.may_compact() && self.scope.explains_absences();
             let ranges = Vec::from_iter(log.partitions.iter().map(|log| log.from..log.end));
             reader.read_ranges(name, &ranges, |message| {
                 count += 1;
@@ -219,9 +225,14 @@ impl RecordReader {
                     observe(message)?;
                 }
                 let partition = &mut log.partitions[message.partition() as usize];
-                let entry = partition.add(&self.hasher, name, message);
-                if needs_keys && entry.offset >= partition.expected_from {
-                    self.keys.push(self.hasher.hash_key(name, message.key()))?;
+                let mut entry = partition.add(&self.hasher, name, message);
+                let precedes =
+                    |fork: &Fork| !fork.precedes(origin(message, self.has_column_timestamps));
+                entry.precedes_fork = self.forks.iter().any(precedes).into();
+                if needs_keys {
+                    let hash = self.hasher.hash_key(name, message.key());
+                    self.keys
+                        .push(RecordKey::new(hash, partition.is_recent(entry.offset)))?;
                 }
                 self.avro_keys.add(message, entry)?;
                 if wanted
@@ -239,6 +250,24 @@ impl RecordReader {
                 log.later_offsets = (ends[at] - log.end).max(0);
             }
             log.read_at_ms = now_ms();
+            // A record that has arrived during the read can have replaced one that was yet to be read.
+            let unread =
+                log.partitions
+                    .iter()
+                    .map(|partition| match log.has_gap(*partition, true) {
+                        true => partition.end..partition.end + partition.later_offsets,
+                        false => 0..0,
+                    });
+            let unread = Vec::from_iter(unread);
+            if needs_keys
+                && !matches!(self.scope.span, RecordSpan::Until(_))
+                && unread.iter().any(|offsets| !offsets.is_empty())
+            {
+                reader.read_ranges(name, &unread, |message| {
+                    let hash = self.hasher.hash_key(name, message.key());
+                    self.keys.push(RecordKey::new(hash, true))
+                })?;
+            }
             self.logs.push(log);
         }
         Ok(())
@@ -247,7 +276,7 @@ impl RecordReader {
 
 impl RecordScope {
     /// A search between two timestamps can only find records.
-    fn explains_absences(&self) -> bool {
+    pub(super) fn explains_absences(&self) -> bool {
         !matches!(self.span, RecordSpan::Between { .. })
     }
 
@@ -324,10 +353,10 @@ impl RecordScope {
 pub(super) struct TopicLog {
     pub name: String,
     /// `None` if the topic's configuration cannot be read.
-    retention: Option<Retention>,
+    pub retention: Option<Retention>,
     pub partitions: Vec<PartitionLog>,
     /// When the read ended, in milliseconds since 1970.
-    read_at_ms: i64,
+    pub read_at_ms: i64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -353,6 +382,15 @@ pub(super) struct PartitionLog {
 }
 
 impl PartitionLog {
+    /// Returns whether a record at this offset can be that of a new row.
+    pub(super) fn is_recent(&self, offset: i64) -> bool {
+        offset >= self.expected_from
+    }
+
+    pub(super) fn is_read_from_start(&self) -> bool {
+        self.from <= self.start
+    }
+
     /// Counts a record of this partition, and returns its entry.
     fn add(
         &mut self,
@@ -375,6 +413,7 @@ impl PartitionLog {
             offset: message.offset(),
             partition: message.partition(),
             is_republished: is_republished.into(),
+            precedes_fork: 0,
             schema_id: message.payload().and_then(schema_id).unwrap_or(0),
             key_match: 0,
         }
@@ -400,27 +439,43 @@ impl TopicLog {
     /// Returns whether retention or compaction can have removed any record of a partition.
     pub(super) fn might_have_holes(&self, partition: i32) -> bool {
         let log = self.partition(partition);
-        log.start > log.from || self.might_be_compacted(log)
+        log.start > log.from || self.has_gap(log, false)
     }
 
-    /// Transaction markers and aborted records also take offsets, so a gap is no proof.
-    fn might_be_compacted(&self, log: PartitionLog) -> bool {
-        let offsets = log.end - log.from.max(log.expected_from);
-        self.may_compact() && log.records - log.earlier_records < offsets
+    /// Returns whether the topic might be compacted, and offsets lack a record where a row can have had
+    /// one. Transaction markers and aborted records also take offsets, so that is no proof.
+    fn has_gap(&self, log: PartitionLog, can_be_old: bool) -> bool {
+        let (from, records) = match can_be_old {
+            true => (log.from, log.records),
+            false => (
+                log.from.max(log.expected_from),
+                log.records - log.earlier_records,
+            ),
+        };
+        self.may_compact() && records < log.end - from
     }
 
-    pub(super) fn has_unknown_settings(&self) -> bool {
-        self.retention.is_none()
-    }
-
-    fn may_compact(&self) -> bool {
+    pub(super) fn may_compact(&self) -> bool {
         self.retention
             .is_none_or(|retention| retention.is_compacted)
     }
 
-    /// Returns the verdict for a confirmed event without a record, whose timestamp would be
-    /// `earliest_ms` or later.
-    pub(super) fn explain_absence(&self, partition: i32, earliest_ms: i64) -> Verdict {
+    /// Returns the time before which a tombstone must have been written for compaction to remove it.
+    pub(super) fn tombstones_expire_ms(&self) -> Option<i64> {
+        Some(
+            self.read_at_ms
+                .saturating_sub(self.retention?.tombstone_ms?),
+        )
+    }
+
+    /// Returns why Kafka might not show the record of a confirmed event, whose timestamp would be `earliest_ms`
+    /// or later. Only the record of a row that `can_be_old` can precede the offsets of the previous pass.
+    pub(super) fn explain_absence(
+        &self,
+        partition: i32,
+        earliest_ms: i64,
+        can_be_old: bool,
+    ) -> Option<Verdict> {
         let log = self.partition(partition);
         // `kafka-delete-records.sh` moves the log start offset too, so that alone explains nothing.
         let might_have_expired = self.retention.is_none_or(|retention| {
@@ -437,14 +492,13 @@ impl TopicLog {
             retention.max_age_ms.is_some_and(|limit| age_ms > limit)
                 || retention.max_bytes.is_some_and(|limit| size >= limit)
         });
+        let expected_from = if can_be_old { 0 } else { log.expected_from };
         if log.has_open_transaction {
-            Verdict::OpenTransaction
-        } else if log.start > log.expected_from && might_have_expired {
-            Verdict::Retention
-        } else if self.might_be_compacted(log) {
-            Verdict::Compaction
+            Some(Verdict::OpenTransaction)
+        } else if log.start > expected_from && might_have_expired {
+            Some(Verdict::Retention)
         } else {
-            Verdict::Missing
+            self.has_gap(log, can_be_old).then_some(Verdict::Compaction)
         }
     }
 }
@@ -469,7 +523,8 @@ mod tests {
             partitions: vec![log],
             ..TopicLog::default()
         }
-        .explain_absence(0, -age_ms)
+        .explain_absence(0, -age_ms, false)
+        .unwrap_or(Verdict::Missing)
     }
 
     #[test]

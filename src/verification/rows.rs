@@ -3,25 +3,30 @@
 mod decisions;
 mod query;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use tokio::sync::oneshot;
+use bytemuck::Zeroable as _;
+use tokio::sync::{OnceCell, oneshot};
+use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
 use super::avro_keys::{AvroKeyRows, KeyVersions};
+use super::dead_letters::WantedLetter;
 use super::fingerprint::RecordHasher;
 use super::history::StreamHistory;
 use super::history::retyped::Alterations;
 use super::identity_filter::IdentityFilter;
 use super::names::{EventNames, ScannedTable};
+use super::pass::DetachedPartition;
 use super::row_entry::{RowEntry, RowFlag};
 use super::sorter::{SmallSorter, Sorter};
-use super::verdict::Verdict;
 use crate::config::{Config, TableConfig, qualified};
-use crate::core::outbox_config::Time;
+use crate::core::fork::is_random_id;
+use crate::core::outbox_config::{OnPoison, Time};
 use crate::core::routing::RoutingDecision;
 use crate::core::row::EventOrigin;
 use crate::error::{Cause, Error, Result};
+use crate::outbox::blanked::has_lasting_ids;
 use crate::outbox::reading::{self, READ_TABLE, ScanInParts, ScanTimer, while_locked};
 use crate::outbox::records::{RecordBuilder, unlimited_topic};
 use crate::outbox::rows::StoredTable;
@@ -35,8 +40,10 @@ use crate::postgres::catalog::event::has_updates;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::page_ranges::PageRanges;
 use crate::postgres::xid::Xid;
+use crate::state::rows::standing::Standing;
 use crate::state::undelivered::unverified::Recheck;
 use decisions::TableChanges;
+pub(super) use decisions::{OldRows, PassFacts};
 use query::RowQuery;
 
 /// Returns an SQL condition for the rows of a table.
@@ -58,8 +65,11 @@ pub(super) struct ScannedRows {
     pub topics: Vec<String>,
     topic_indexes: HashMap<String, u32>,
     pub avro_keys: AvroKeyRows,
-    /// The name and the verdict of each event that has no record to search for.
-    pub decided: SmallSorter<[u64; 2]>,
+    /// The selected rows from which no record can be built.
+    pub unpublishable: SmallSorter<RowEntry>,
+    pub letters: Vec<WantedLetter>,
+    /// The record keys of the selected rows, if only rows with one of those are to be added.
+    pub keys: Option<IdentityFilter>,
     /// The selected ids and keys that a row has.
     pub matched: HashSet<SelectedValue>,
     count: u64,
@@ -73,6 +83,11 @@ impl ScannedRows {
             rows: Sorter::with_memory(sort_bytes),
             ..Self::default()
         }
+    }
+
+    fn add_unpublishable(&mut self, mut row: RowEntry) -> Result<()> {
+        row.fingerprint.identity = row.name; // keeps the order of the scan
+        self.unpublishable.push(row)
     }
 
     fn add_topic(&mut self, config: &Config, name: &str) -> Result<()> {
@@ -90,6 +105,12 @@ impl ScannedRows {
 
 pub(super) struct RowScan<'a> {
     pub config: &'a Config,
+    /// The configuration before the selection has restricted its tables.
+    pub whole_config: &'a Config,
+    /// What a pass knows about each table, by OID.
+    pub facts: &'a BTreeMap<u32, PassFacts>,
+    /// A partition to read instead of its table.
+    pub detached: Option<&'a DetachedPartition>,
     pub client: &'a Client,
     pub snapshot: Transaction<'a>,
     pub history: &'a StreamHistory,
@@ -106,8 +127,8 @@ pub(super) struct RowScan<'a> {
 }
 
 impl RowScan<'_> {
-    /// Reads the selected rows of a table. Without a selection its rows get no verdict, and only keep
-    /// their records from being taken for those of another table.
+    /// Reads the selected rows of a table. Without a selection its rows get no verdict, and only show whose
+    /// their records are.
     ///
     /// The table is prepared in a second session, so the snapshot must hold no lock on it meanwhile.
     pub(super) async fn read_table(
@@ -125,6 +146,13 @@ impl RowScan<'_> {
         } = *self;
         let is_selected = selection.is_some();
         let (mut stored, changes) = self.describe(table).await?;
+        let (mut source, mut source_oid) = (table, stored.oid);
+        let partition = self.detached.map(|it| (it.as_table(table), it.oid));
+        if let Some((partition, oid)) = &partition {
+            (source, source_oid) = (partition, *oid);
+            let filter = history.filters.condition(stored.oid);
+            stored.from = stored.members.relation(&qualified(source), Some(&filter));
+        }
         let mut condition = selection
             .unwrap_or(&Selection::default())
             .condition(client, &stored)
@@ -132,7 +160,7 @@ impl RowScan<'_> {
         let mut ranges = None;
         if let Some(narrower) = narrower {
             condition += &format!(" AND {}", narrower(&stored));
-            ranges = Some(PageRanges::read(&self.snapshot, stored.oid).await?);
+            ranges = Some(PageRanges::read(&self.snapshot, source_oid).await?);
         }
         let ranges = ranges.as_ref();
         let order_types = probe(client, &stored, &stored.order.join(", "), &condition).await?;
@@ -143,17 +171,21 @@ impl RowScan<'_> {
             narrower.is_none(),
         );
         let mut builder = self.add_table(table, &stored).await?;
-        self.exclude_unconvertible(table, &mut stored, &condition, ranges, is_selected)
+        self.exclude_unconvertible(source, &mut stored, &condition, ranges, is_selected)
             .await?;
 
         let (snapshot, scanned) = (&self.snapshot, &mut self.scanned);
         let mut keys = KeyVersions::default();
         let fetcher = SchemaFetcher::new(config);
+        let is_on_topic = |other: &&TableConfig| other.topic.may_overlap(&table.topic);
+        let has_tombstones =
+            (self.whole_config.outboxes().filter(is_on_topic)).any(|it| it.tombstones);
         let table_flags = RowFlag::Selected.when(is_selected)
+            | RowFlag::NotSetUp.when(history.position.is_none())
             | RowFlag::ExactOrder.when(stored.order_source.is_revision())
-            | RowFlag::Tombstones.when(table.tombstones);
+            | RowFlag::Tombstones.when(has_tombstones);
         let was_missing = match &history.missing_list {
-            Some(list) => Recheck::Missing.rows(list, stored.oid, &stored.id, &stored.key),
+            Some(list) => list.rows(Recheck::Missing, &stored),
             None => "false".to_owned(),
         };
         let query = RowQuery::new(
@@ -165,11 +197,11 @@ impl RowScan<'_> {
         );
         let mut buffers = vec![[0; _]; stored.columns.len()];
         let estimate = reading::estimate(snapshot, &query.sql);
-        let estimate = while_locked(snapshot, table, estimate).await?;
+        let estimate = while_locked(snapshot, source, estimate).await?;
         let mut progress =
             ProgressMeter::estimated(format!("rows of {} read", stored.name), estimate);
-        let confirmed_before = history.position.map(|_| history.confirmed_before);
-        let mut rows = ScanInParts::new(snapshot, table, &query.sql, ranges, self.timer);
+        let (placeholder, ids_last) = (placeholder(table, &stored), OnceCell::new());
+        let mut rows = ScanInParts::new(snapshot, source, &query.sql, ranges, self.timer);
         let mut count = 0;
         let mut topic = 0;
         while let Some(row) = rows.next().await? {
@@ -188,11 +220,26 @@ impl RowScan<'_> {
                     let _ = on_spill.send(scanned.topics.clone());
                 }
             }
-            let values = query.values(&row, &mut buffers);
+            let mut values = query.values(&row, &mut buffers);
             let xid = history.widen(query.xmin(&row)?);
-            let if_absent = decisions::if_absent(query.standing(&row), xid, confirmed_before);
-
-            let is_unexplained = decisions::is_unexplained(if_absent);
+            let mut entry = RowEntry {
+                xmin: xid as u32,
+                standing: query.standing(&row) as u32,
+                flags: table_flags
+                    | changes.pass_flags(xid)
+                    | RowFlag::Pending.when(xid >= history.confirmed_before),
+                ..RowEntry::zeroed()
+            };
+            // A blank payload can also be the event itself.
+            if query.is_blank(&row) && !changes.is_untouched(xid) {
+                if values[stored.id_at].is_some_and(is_random_id) {
+                    entry.flags |= RowFlag::Blanked.when(true) | RowFlag::HasRandomId.when(true);
+                } else if history.position.is_some() {
+                    let read = || has_lasting_ids(client, self.whole_config, table);
+                    entry.flags |= RowFlag::Blanked.when(*ids_last.get_or_try_init(read).await?);
+                }
+            }
+            let needs_record = entry.facts(0).needs_record();
             keys.start_row(&mut builder);
             let record_name = table
                 .payload_record
@@ -201,9 +248,19 @@ impl RowScan<'_> {
             let record = loop {
                 let has_progressed = match builder.build(&values, EventOrigin::stored(count, 0)) {
                     RoutingDecision::Publish(routed) => break Some(routed.record),
+                    // A blanked row needs only the key and the id of its record.
+                    RoutingDecision::Unpublishable(_)
+                        if entry.has(RowFlag::Blanked)
+                            && !entry.has(RowFlag::HasPlaceholder)
+                            && let Some((at, payload)) = placeholder =>
+                    {
+                        values[at] = Some(payload);
+                        entry.flags |= RowFlag::HasPlaceholder.when(true);
+                        true
+                    }
                     RoutingDecision::Unpublishable(_) => keys.try_earlier(&mut builder),
                     RoutingDecision::NeedsSchema(request) => {
-                        keys.supply(&mut builder, request.name, &fetcher, is_unexplained)
+                        keys.supply(&mut builder, request.name, &fetcher, needs_record)
                             .await?
                     }
                     RoutingDecision::NeedsTopic(name) => {
@@ -218,11 +275,19 @@ impl RowScan<'_> {
                     break None;
                 }
             };
+            let key = (record.as_ref()).and_then(|record| record.has_key.then_some(record.key));
+            entry.record_key =
+                (record.as_ref()).map_or(0, |record| hasher.hash_key(record.topic, key));
+            match &mut scanned.keys {
+                Some(keys) if is_selected => keys.insert(entry.record_key),
+                Some(keys) if !keys.might_contain(entry.record_key) => continue,
+                _ => {}
+            }
             let payload = record
                 .as_ref()
                 .and_then(|record| record.value)
                 .filter(|_| table.payload_schema.is_some());
-            let name = scanned.names.add(
+            entry.name = scanned.names.add(
                 Xid(xid as u32),
                 [
                     values[stored.id_at],
@@ -231,10 +296,26 @@ impl RowScan<'_> {
                     record_name.as_deref(),
                 ],
             )?;
+            let inserted_by = changes.inserted_by(xid);
+            if is_selected
+                && query.standing(&row) == Standing::DeadLetter
+                && let OnPoison::DeadLetter(topic) = &table.on_poison
+            {
+                let moved_before = changes.mapping.dead_letter_topic.before_or_all();
+                scanned.letters.push(WantedLetter {
+                    name: entry.name,
+                    topic: topic.clone(),
+                    table: table.name(),
+                    id: values[stored.id_at].unwrap_or_default().to_vec(),
+                    key: values[stored.key_at].map(Vec::from),
+                    earliest_publication_ms: history.earliest_publication_ms(inserted_by),
+                    may_be_elsewhere: moved_before
+                        .is_some_and(|before| inserted_by < Some(before.0)),
+                });
+            }
             let Some(record) = record else {
                 if is_selected {
-                    let verdict = decisions::if_unpublishable(if_absent);
-                    scanned.decided.push([name, verdict as u64])?;
+                    scanned.add_unpublishable(entry)?;
                 }
                 continue;
             };
@@ -243,15 +324,16 @@ impl RowScan<'_> {
                 (Time::Column(..), Some(timestamp_ms)) => timestamp_ms,
                 _ => i64::MAX,
             };
-            let inserted_by = changes.inserted_by(xid);
-            let earliest_ms = history.earliest_commit_ms(inserted_by).min(column_ms);
+            let earliest_ms = match table.timestamp {
+                Time::Produce => history.earliest_publication_ms(inserted_by),
+                _ => history.earliest_commit_ms(inserted_by).min(column_ms),
+            };
             let likely_ms = history.earliest_commit_ms(Some(xid)).min(column_ms);
             let since_ms = scanned.likely_since_ms.get_or_insert(likely_ms);
             *since_ms = likely_ms.min(*since_ms);
             if scanned.topics[topic as usize] != record.topic {
                 topic = scanned.topic_indexes[record.topic];
             }
-            let key = record.has_key.then_some(record.key);
             // The tag keeps the payload from matching a record that has it as text.
             let tagged =
                 payload.map(|payload| hasher.hash(("avro", payload, &record_name)).to_ne_bytes());
@@ -262,34 +344,32 @@ impl RowScan<'_> {
             if has_avro_key {
                 scanned
                     .avro_keys
-                    .add(hasher, &record, fingerprint.identity, name)?;
+                    .add(hasher, &record, fingerprint.identity, entry.name)?;
             }
             scanned.identities.insert(fingerprint.identity);
             scanned.rows.push(RowEntry {
                 fingerprint,
                 key: hasher.hash((stored.oid, topic, key)),
-                record_key: hasher.hash_key(record.topic, key),
                 order: query.rank(&row),
-                name,
                 earliest_ms,
                 topic,
                 partition: record.partition,
                 earlier_hashes: changes.earlier_hashes(record.key),
-                if_absent: if_absent as u8,
-                flags: table_flags
+                flags: entry.flags
                     | changes.flags(xid, history.excused_before(record.topic))
                     | RowFlag::HasKey.when(record.has_key)
+                    | RowFlag::IsTombstone.when(record.value.is_none())
                     | RowFlag::AvroValue.when(payload.is_some())
                     | RowFlag::SeveralKeySchemas.when(has_avro_key && keys.has_several)
                     | RowFlag::WasMissing.when(query.was_missing(&row)),
-                _padding: [0; _],
+                ..entry
             })?;
         }
         if let Some(selection) = selection
             && (count > 0 || !stored.unconvertible.is_empty())
         {
             let matched = selection.matched(snapshot, &stored, &condition);
-            let matched = while_locked(snapshot, table, matched).await?;
+            let matched = while_locked(snapshot, source, matched).await?;
             scanned.matched.extend(matched);
         }
         Ok(())
@@ -309,12 +389,15 @@ impl RowScan<'_> {
             found.ok_or_else(|| Error::usage(format!("table {} does not exist", table.name())))?;
         let changes = TableChanges {
             has_updates,
+            ages: history.ages.clone(),
             alterations: Alterations::read(client, table, &history.chronology).await?,
             topic_before: history.earlier_destinations.topic_before(table),
             format_before: history.earlier_destinations.format_before(table),
             cluster_before: history.earlier_destinations.cluster_before,
             earlier_partitioners: history.earlier_partitioners.clone(),
             set_up_xid: history.set_up_xid,
+            mapping: history.mappings.changes(table),
+            pass: self.facts.get(&oid).copied().unwrap_or_default(),
         };
         // Before `init`, no row is skipped or filtered out.
         let stored = match history.position {
@@ -339,7 +422,15 @@ impl RowScan<'_> {
         let columns = read_columns(self.client, table).await?;
         let builder = RecordBuilder::for_table(outbox, columns, stored.relation())
             .map_err(|why| Error::usage(format!("rows of {name} cannot be published: {why}")))?;
+        let is_same = |it: &TableConfig| (&it.schema, &it.table) == (&table.schema, &table.table);
         self.scanned.names.tables.push(ScannedTable {
+            // The rows of any other table get no verdict.
+            index: self
+                .config
+                .tables
+                .iter()
+                .position(is_same)
+                .unwrap_or(usize::MAX),
             name,
             key_kind: builder.key_kind(),
             value_kind: builder.value_kind(),
@@ -369,17 +460,44 @@ impl RowScan<'_> {
         for event in unconvertible {
             if is_selected {
                 let withheld = stored.standings.withheld(&event.id, None);
-                let verdict = withheld.map_or(Verdict::Unpublishable, Verdict::from);
+                let standing = withheld.unwrap_or(Standing::Acknowledged);
                 let (id, key) = (event.id.as_bytes(), event.key.as_bytes());
                 // Such a row is always listed, so its age does not matter.
                 let name = self
                     .scanned
                     .names
                     .add(Xid(0), [Some(id), Some(key), None, None])?;
-                self.scanned.decided.push([name, verdict as u64])?;
+                if let (Standing::DeadLetter, OnPoison::DeadLetter(topic)) =
+                    (standing, &table.on_poison)
+                {
+                    self.scanned.letters.push(WantedLetter {
+                        name,
+                        topic: topic.clone(),
+                        table: stored.name.clone(),
+                        id: id.to_vec(),
+                        key: None,
+                        earliest_publication_ms: i64::MIN,
+                        may_be_elsewhere: true,
+                    });
+                }
+                self.scanned.add_unpublishable(RowEntry {
+                    name,
+                    standing: standing as u32,
+                    ..RowEntry::zeroed()
+                })?;
             }
             stored.exclude(event);
         }
         Ok(())
+    }
+}
+
+/// Returns the index of a table's payload among its columns, and a value that every format accepts there.
+fn placeholder(table: &TableConfig, stored: &StoredTable) -> Option<(usize, &'static [u8])> {
+    let position = |name: &String| stored.columns.iter().position(|it| it.name == *name);
+    let at = table.payload.0.iter().find_map(position)?;
+    match stored.columns[at].type_oid == Type::BYTEA.oid() {
+        true => Some((at, br"\x7b7d")),
+        false => Some((at, b"{}")),
     }
 }

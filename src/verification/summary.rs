@@ -1,6 +1,6 @@
 //! Counts the verdicts, and presents them as text or JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
@@ -9,6 +9,7 @@ use serde::{Serialize, Serializer};
 use serde_json::json;
 use strum::VariantArray as _;
 
+use super::judgement::{Fate, Judgement};
 use super::names::{EventNames, NameRef};
 use super::sorter::SmallSorter;
 use super::verdict::{Verdict, VerdictClass};
@@ -31,6 +32,7 @@ pub(crate) struct ComparedEvent {
     pub key: Option<String>,
     pub xmin: Xid,
     pub verdict: Verdict,
+    pub fate: Fate,
     /// The partition and offset of the record that it was compared with.
     pub record: Option<(i32, i64)>,
     /// Whether a newer selected event with the same key is in the topic.
@@ -41,20 +43,20 @@ impl ComparedEvent {
     fn read(
         names: &EventNames,
         name: NameRef,
-        verdict: Verdict,
+        Judgement { verdict, fate, .. }: Judgement,
         record: Option<(i32, i64)>,
         has_newer: bool,
     ) -> Result<Self> {
-        let (table_index, [id, key, ..]) = names.get(name)?;
+        let (scanned, [id, key, ..]) = names.get(name)?;
         let [id, key] = [id, key].map(|part| Some(String::from_utf8_lossy(&part?).into_owned()));
-        let table = names.tables[table_index].name.clone();
         Ok(ComparedEvent {
-            table,
-            table_index,
+            table: names.tables[scanned].name.clone(),
+            table_index: names.tables[scanned].index,
             id: id.unwrap_or_default(),
             key,
             xmin: names.xmin(name)?,
             verdict,
+            fate,
             record,
             has_newer,
         })
@@ -105,6 +107,8 @@ pub(crate) struct Summary {
     pub slot: String,
     pub selection: Selection,
     pub counts: BTreeMap<Verdict, u64>,
+    /// The judgements of the rows that a wider search could still prove.
+    pub(super) unproven: BTreeSet<Judgement>,
     /// The first events of each verdict other than [`Verdict::Present`].
     pub events: Vec<ComparedEvent>,
     /// The selected ids and keys that no row has.
@@ -122,9 +126,9 @@ pub(crate) struct Summary {
     pub(super) names: EventNames,
     /// The number of `events` for each verdict.
     pub limit: usize,
-    /// The verdicts whose events [`Summary::into_kept`] returns.
-    pub keep: Option<fn(Verdict) -> bool>,
-    /// The name, the verdict, the partition or -1, and the offset of each such event.
+    /// Selects the events that [`Summary::into_kept`] returns.
+    pub keep: Option<fn(Judgement) -> bool>,
+    /// The name, the judgement, the partition or -1, and the offset of each such event.
     pub(super) kept: SmallSorter<[u64; 4]>,
 }
 
@@ -132,22 +136,30 @@ impl Summary {
     pub(super) fn add(
         &mut self,
         name: NameRef,
-        verdict: Verdict,
+        judgement: Judgement,
         record: Option<(i32, i64)>,
         has_newer: bool,
     ) -> Result<()> {
+        let verdict = judgement.verdict;
+        if judgement.lacks_proof() {
+            self.unproven.insert(judgement);
+        }
         let count = self.counts.entry(verdict).or_default();
         *count += 1;
-        if self.keep.is_some_and(|keep| keep(verdict)) {
+        if self.keep.is_some_and(|keep| keep(judgement)) {
             let (partition, offset) = record.unwrap_or((-1, 0));
-            self.kept
-                .push([name, verdict as u64, partition as u64, offset as u64])?;
+            self.kept.push([
+                name,
+                judgement.to_stored().into(),
+                partition as u64,
+                offset as u64,
+            ])?;
         }
         if verdict != Verdict::Present && *count <= self.limit as u64 {
             self.events.push(ComparedEvent::read(
                 &self.names,
                 name,
-                verdict,
+                judgement,
                 record,
                 has_newer,
             )?);
@@ -160,12 +172,12 @@ impl Summary {
         let mut kept = self.kept.into_sorted()?;
         Ok(
             std::iter::from_fn(move || kept.pop().transpose()).map(move |entry| {
-                let [name, verdict, partition, offset] = entry?;
+                let [name, judgement, partition, offset] = entry?;
                 let record = i32::try_from(partition).ok().zip(Some(offset as i64));
                 ComparedEvent::read(
                     &self.names,
                     name,
-                    Verdict::from_stored(verdict as u8),
+                    Judgement::from_stored(judgement as u32),
                     record,
                     false,
                 )
@@ -177,27 +189,27 @@ impl Summary {
     /// all rows with its id and key, so each of them must be cleared. All verdicts must have been kept.
     pub(crate) fn into_cleared(
         self,
-        is_cleared: fn(Verdict) -> bool,
+        is_cleared: fn(Judgement) -> bool,
     ) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
         let (names, hasher) = (self.names, RandomState::new());
         let mut kept = self.kept.into_sorted()?;
         // Within an entry, the rows that are not cleared sort first.
         let mut by_entry = SmallSorter::default();
-        while let Some([name, verdict, ..]) = kept.pop()? {
+        while let Some([name, judgement, ..]) = kept.pop()? {
             let (table, [id, key, ..]) = names.get(name)?;
             let entry = hasher.hash_one((table, id.unwrap_or_default(), key.unwrap_or_default()));
-            let cleared = u64::from(is_cleared(Verdict::from_stored(verdict as u8)));
-            by_entry.push([entry, cleared, name, verdict])?;
+            let cleared = u64::from(is_cleared(Judgement::from_stored(judgement as u32)));
+            by_entry.push([entry, cleared, name, judgement])?;
         }
         let mut by_entry = by_entry.into_sorted()?;
         let mut staying = None;
         let mut next = move || {
-            while let Some([entry, cleared, name, verdict]) = by_entry.pop()? {
+            while let Some([entry, cleared, name, judgement]) = by_entry.pop()? {
                 if cleared == 0 {
                     staying = Some(entry);
                 } else if staying != Some(entry) {
-                    let verdict = Verdict::from_stored(verdict as u8);
-                    return ComparedEvent::read(&names, name, verdict, None, false).map(Some);
+                    let judgement = Judgement::from_stored(judgement as u32);
+                    return ComparedEvent::read(&names, name, judgement, None, false).map(Some);
                 }
             }
             Ok(None)
@@ -214,6 +226,11 @@ impl Summary {
 
     pub(crate) fn has(&self, verdict: Verdict) -> bool {
         self.counts.contains_key(&verdict)
+    }
+
+    /// Returns whether a row with one of these verdicts lacks proof.
+    pub(super) fn lacks_proof_for(&self, verdicts: &[Verdict]) -> bool {
+        (self.unproven.iter()).any(|judgement| verdicts.contains(&judgement.verdict))
     }
 
     pub(crate) fn conclusion(&self) -> Conclusion {
@@ -403,6 +420,7 @@ mod tests {
             key: None,
             xmin: Xid(1),
             verdict,
+            fate: Fate::Delete,
             record: None,
             has_newer: false,
         };

@@ -1,4 +1,5 @@
-//! The possible results of comparing one event with its topic.
+//! The names under which users see the result of comparing one event with its topic. What happens to the
+//! row is decided in [`super::judgement`].
 
 use std::collections::BTreeSet;
 
@@ -11,6 +12,7 @@ use crate::state::rows::standing::Standing;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(crate) enum Verdict {
     Missing,
+    MissingDeadLetter,
     DifferentValue,
     DifferentHeaders,
     DifferentPartition,
@@ -25,6 +27,8 @@ pub(crate) enum Verdict {
     EarlierCluster,
     EarlierFormat,
     TypeChanged,
+    HeadersChanged,
+    Blanked,
     Unpublishable,
     UnknownSchema,
     Disputed,
@@ -97,6 +101,11 @@ impl Verdict {
                 None,
                 "the worker is past the event, but the topic has no record",
             ),
+            Verdict::MissingDeadLetter => (
+                VerdictClass::Missing,
+                Some("dead_letter"),
+                "the worker has sent a dead letter instead of the event, but its topic no longer has that",
+            ),
             Verdict::OutOfOrder => (
                 VerdictClass::OutOfOrder,
                 None,
@@ -144,11 +153,19 @@ impl Verdict {
             ),
             Verdict::EarlierFormat => cannot_tell(
                 "earlier_format",
-                "the event precedes a change of its record's key or id header that `init` has recorded",
+                "the event precedes a change of its record's key, id or value",
             ),
             Verdict::TypeChanged => cannot_tell(
                 "type_changed",
                 "the topic has a record with the event's key and id, whose text can differ because a column was altered since",
+            ),
+            Verdict::HeadersChanged => cannot_tell(
+                "headers_changed",
+                "the topic has a record with the event's key, id and value, and the worker's headers have changed since",
+            ),
+            Verdict::Blanked => cannot_tell(
+                "blanked",
+                "the topic has a record with the event's key and id, and the row's payload is blank now",
             ),
             Verdict::Unpublishable => cannot_tell(
                 "unpublishable",
@@ -190,6 +207,13 @@ impl Verdict {
             Verdict::UnknownOrder => Some(Step::new(
                 "nothing needs doing, but if the table has a per-key revision number, name it as order in [[outbox]]",
             )),
+            Verdict::MissingDeadLetter => Some(
+                Step::with(
+                    "once the event can be published, run",
+                    Command::tailer("backfill --include-dead-letters --id EVENT_ID"),
+                )
+                .giving_up("puts it behind newer events"),
+            ),
             _ => None,
         };
         Diagnostic::new(self.describe().2).with_steps(step)
@@ -226,20 +250,21 @@ impl Verdict {
         )
     }
 
-    /// Returns whether a record shows that the stream included the event.
+    /// Returns whether a record has the event's key and id, and anything else differs for a known reason.
     pub(crate) fn is_found(self) -> bool {
-        self.has_record() || self == Verdict::TypeChanged
+        use Verdict::{Blanked, HeadersChanged, TypeChanged};
+        self.has_record() || matches!(self, TypeChanged | HeadersChanged | Blanked)
     }
 
-    /// Returns whether the event should have a record, but the comparison has not found it.
-    pub(crate) fn lacks_record(self) -> bool {
-        !self.is_found() && self.class() != VerdictClass::AccountedFor
-    }
-
-    /// Returns whether the event's delivery is wrong or unproven, for a reason that is not on record.
+    /// Returns whether a pass can list an event with this verdict for an operator.
     pub(crate) fn needs_operator(self) -> bool {
-        let is_unproven = self.class() == VerdictClass::CannotTell && !self.has_record();
+        let is_unproven = self.class() == VerdictClass::CannotTell && !self.is_found();
         self.is_discrepancy() || (is_unproven && !self.precedes_change())
+    }
+
+    /// Returns whether a later pass must compare the row, once its event has been published.
+    pub(crate) fn is_postponed(self) -> bool {
+        matches!(self, Verdict::Parked | Verdict::NotStreamed)
     }
 
     /// Returns whether an intended change since the event was published prevents the comparison.
@@ -250,6 +275,7 @@ impl Verdict {
                 | Verdict::EarlierCluster
                 | Verdict::EarlierFormat
                 | Verdict::TypeChanged
+                | Verdict::HeadersChanged
         )
     }
 
@@ -262,10 +288,5 @@ impl Verdict {
             .map(|verdict| verdict.describe())
             .flat_map(|(class, reason, _)| reason.into_iter().chain([class.name()]))
             .collect()
-    }
-
-    /// Converts `verdict as u8` back, which is how the sorted entries store a verdict.
-    pub(super) fn from_stored(stored: u8) -> Self {
-        Verdict::VARIANTS[stored as usize]
     }
 }

@@ -5,6 +5,7 @@
 //! move for hours.
 
 mod advance;
+mod ages;
 mod connection;
 pub(super) mod notes;
 mod observed_row;
@@ -45,8 +46,9 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the position writer. The session has at most one of each kind outstanding.
 pub(super) enum Request {
-    /// Moves the position, and stores these quarantined events together with it.
-    Advance(Advance, Vec<Arc<QuarantinedEvent>>),
+    /// Moves the position, and stores these quarantined events together with it. The last value is the oldest
+    /// transaction that has updated older rows since the previous request.
+    Advance(Advance, Vec<Arc<QuarantinedEvent>>, Option<u32>),
     /// Writes quarantined events ahead of the position. There must be at least one.
     Stage(Vec<Arc<QuarantinedEvent>>),
     Subtransactions(Vec<u32>),
@@ -79,6 +81,8 @@ pub(super) enum WriterEvent {
     PublicationUnchanged(Lsn),
     /// Dropped tables were removed from the position row.
     TablesForgotten,
+    /// The position has passed the last event of a detached partition, which still exists.
+    PartitionDetached,
     /// An operator has asked to retry or skip parked events.
     ParkedRequest,
     /// An operator has skipped the event that blocks the stream.
@@ -219,7 +223,8 @@ impl WriterTask {
     async fn answer(&mut self, request: Request) -> Result<WriterEvent> {
         let (connection, store) = (&self.connection, &mut self.store);
         Ok(match request {
-            Request::Advance(advance, quarantined) => {
+            Request::Advance(advance, quarantined, updater) => {
+                self.notes.ages.add_updater(updater);
                 connection
                     .in_time(self.notes.store_urgent(connection))
                     .await?;
@@ -280,7 +285,11 @@ impl WriterTask {
         let is_requested = connection
             .in_time(parked::has_request(db.client, db.slot))
             .await??;
-        Ok(is_requested.then_some(WriterEvent::ParkedRequest))
+        if is_requested {
+            return Ok(Some(WriterEvent::ParkedRequest));
+        }
+        let has_detach = std::mem::take(&mut store.tables.partitions.has_detach);
+        Ok(has_detach.then_some(WriterEvent::PartitionDetached))
     }
 }
 

@@ -164,7 +164,8 @@ impl Session {
                     SessionAction::Persist(advance) => {
                         let quarantined =
                             state.relay.quarantine().events_before(advance.position.lsn);
-                        position_writer.request(Request::Advance(advance, quarantined));
+                        let updater = state.relay.take_updater();
+                        position_writer.request(Request::Advance(advance, quarantined, updater));
                     }
                     // The writer is idle, so sending does not block. If it has ended, its result
                     // reports why.
@@ -278,6 +279,7 @@ impl Session {
                 pipeline.outcome.restart_requested = true;
                 state.stop(now);
             }
+            Ok(WriterEvent::PartitionDetached) => pipeline.counters.count_detach(),
             Ok(WriterEvent::Skipped) => {
                 pipeline.outcome.restart(
                     "an operator skipped the blocked event: restarting the stream without it",

@@ -32,7 +32,7 @@ use crate::kafka::witness::{self, WitnessRecord, WitnessSink, WitnessWriter};
 use crate::kafka::{self, Producer};
 use crate::output::Throttle;
 use crate::postgres::{self, catalog::synchronous_standby::require_no_match};
-use crate::state::slot::position::destinations::note_start;
+use crate::state::slot::session_start::note_start;
 use crate::state::slot::updates;
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::lost_topics::TopicNotes;
@@ -108,7 +108,7 @@ pub(super) async fn start(
         &carry.startup.observed_server().system,
     );
     let (position, timeline) = (start.from, system.timeline);
-    in_time(note_start(&sql.client, config, &found, position)).await?;
+    let ages = in_time(note_start(&sql.client, config, &row, position, epoch)).await?;
     relay.driver.router.schemas = carry.schemas.lock().clone();
     // A topic may reject every record. Each attempt would then duplicate a window of other events.
     relay.driver.waits_for_first_records = carry.delivery_failed;
@@ -155,6 +155,7 @@ pub(super) async fn start(
         config,
         &destination.producer,
         stored,
+        ages,
         counters.notes.clone(),
     );
     let notes = stream.keep_alive_during(notes).await;

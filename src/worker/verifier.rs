@@ -46,7 +46,7 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
     let mut schedule = Schedule::new(interval, Instant::now());
     let mut incidents_before_last_pass = 0;
     let mut is_first = true;
-    let mut acknowledged_at_last_pass = 0;
+    let (mut acknowledged_at_last_pass, mut detaches_at_last_pass) = (0, 0);
     loop {
         sleep(TICK).await;
         let snapshot = status.snapshot();
@@ -60,14 +60,15 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
             schedule.resume(age, Instant::now());
         }
         let acknowledged = snapshot.counts.acknowledged;
-        let is_early =
+        let has_many_events =
             config.verify.is_none() && acknowledged >= acknowledged_at_last_pass + EVENTS_PER_PASS;
+        let is_early = has_many_events || snapshot.detaches != detaches_at_last_pass;
         let has_incident = snapshot.incidents != incidents_before_last_pass;
         if !schedule.is_due(has_incident, Instant::now()) && !is_early {
             continue;
         }
         let began = Instant::now();
-        acknowledged_at_last_pass = acknowledged;
+        (acknowledged_at_last_pass, detaches_at_last_pass) = (acknowledged, snapshot.detaches);
         let timer = ScanTimer::default();
         let run = async |config: &Config| pass::run(config, is_first, &timer).await;
         let stretched = match tables::with_expanded(config, Scope::Streamed, run).await {
@@ -129,6 +130,11 @@ fn log(report: &PassReport) {
             quote::text(&first.table),
             first.reason.as_deref().unwrap_or(&first.verdict),
             verification::list_step().text(),
+        ),
+        None if report.incomparable_events > 0 => tracing::info!(
+            compared,
+            incomparable = report.incomparable_events,
+            "compared new events with Kafka, and cannot rule out a loss"
         ),
         None if compared > 0 => {
             tracing::info!(compared, "compared new events with Kafka and found no loss")

@@ -2,6 +2,8 @@
 
 mod advice;
 mod continuous;
+mod false_alarm;
+mod false_proof;
 mod locate;
 mod proof;
 mod schedule;

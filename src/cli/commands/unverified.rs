@@ -13,6 +13,7 @@ use crate::outbox::reading::disable_timeouts;
 use crate::outbox::selection::Selection;
 use crate::output::{outln, print};
 use crate::postgres::{self, CouldNot};
+use crate::prune::incomparable::count_incomparable;
 use crate::state::audit::{self, ReleaseSelection, ReleaseUnverifiedDetail};
 use crate::state::rows::verification::{self, VerificationRow};
 use crate::state::schema::Shape;
@@ -29,7 +30,7 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
     // The list can outlast the position row.
     Shape::read(client).await?.require_current()?;
     if args.incomparable {
-        return release_incomparable(client, slot, args).await;
+        return release_incomparable(client, config, args).await;
     }
     let mut tables = Vec::new();
     if args.table.is_some() {
@@ -122,7 +123,7 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
     let earlier = status.unverified_events.keys();
     let verdicts = earlier.chain(events.iter().map(|event| &event.verdict));
     if let Some(advice) = advice::for_listed(config, verdicts.collect()).await {
-        outln!("{advice}");
+        advice.print();
     }
     outln!(
         "to let `prune` delete the rows anyway, which might be the last copies, add --release and --reason"
@@ -133,10 +134,12 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
 /// Releases the rows that passes have found to be incomparable so far, and those of `cutover --after-id`.
 async fn release_incomparable(
     client: &mut Client,
-    slot: &str,
+    config: &Config,
     args: &UnverifiedArgs,
 ) -> Result<()> {
+    let slot = &config.postgres.slot;
     position::require(client, slot).await?;
+    let count = count_incomparable(client, config).await?;
     let what = "release the rows";
     let transaction = client.transaction().await.could_not(what)?;
     disable_timeouts(&transaction).await?;
@@ -145,6 +148,7 @@ async fn release_incomparable(
     }
     let detail = ReleaseUnverifiedDetail {
         reason: args.reason.clone(),
+        count: count.unwrap_or(0),
         selection: ReleaseSelection {
             incomparable: true,
             ..ReleaseSelection::default()
@@ -153,9 +157,13 @@ async fn release_incomparable(
     };
     audit::record(&transaction, slot, &detail).await?;
     transaction.commit().await.could_not(what)?;
+    let rows = count.map_or("the rows".to_owned(), |count| counted(count, "row"));
     outln!(
-        "released the rows that can no longer be compared for pruning; recorded in outbox_tailer.audit"
+        "released {rows} that can no longer be compared for pruning; recorded in outbox_tailer.audit"
     );
+    if count.is_none() {
+        outln!("this role may not read the outbox, so they are not counted");
+    }
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use crate::cli::args::VerifyArgs;
 use crate::config::Config;
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::{ErrorKind, Result};
-use crate::output::{Report, note, outln};
+use crate::output::{Report, note};
 use crate::postgres;
 use crate::state::slot::{diagnosis::StartProblem, snapshot::StateSnapshot};
 use crate::verification::{self, advice, verdict::Verdict};
@@ -17,7 +17,7 @@ pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
     let summary = verification::verify(config, &args.selection, wait, args.limit as usize).await?;
     let exit_code = summary.emit(args.json)?;
     if !args.json && summary.has(Verdict::Missing) {
-        outln!("{}", advice::for_missing(config, &summary).await);
+        advice::for_missing(config, &summary).await.print();
     }
     if summary.has(Verdict::Pending)
         && let Some(cause) = halt_cause(config).await

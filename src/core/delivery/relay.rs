@@ -100,6 +100,8 @@ pub struct Relay {
     /// The number of ignored rows that the cutover trigger has held for the pollers.
     pub(crate) held_rows: u64,
     non_transactional: u64,
+    /// See [`Relay::take_updater`].
+    updater: Option<u32>,
 }
 
 struct WalTransaction {
@@ -165,6 +167,7 @@ impl Relay {
         Relay {
             messages: MessageSource::new(&router),
             non_transactional: 0,
+            updater: None,
             driver: Driver::new(router, None),
             relations: Relations::default(),
             replay: ReplayState::default(),
@@ -338,7 +341,12 @@ impl Relay {
             }
             Message::Commit(commit) => self.commit(commit)?,
             Message::Relation(relation) => self.relations.describe(relation, &self.driver.router),
-            Message::Update { .. } => self.ignored.updates += 1,
+            Message::Update { relation } => {
+                self.ignored.updates += 1;
+                if self.relations.get(relation).is_none_or(|it| it.is_outbox()) {
+                    self.note_updater();
+                }
+            }
             Message::Delete { .. } => self.ignored.deletes += 1,
             Message::Truncate { .. } => self.ignored.truncates += 1,
             Message::Logical { .. } => return self.logical(&bytes[1..], now),
@@ -393,7 +401,22 @@ impl Relay {
         self.ignored.updates += changes.updates;
         self.ignored.deletes += changes.deletes;
         self.ignored.truncates += changes.truncates;
+        if changes.updates > 0 {
+            self.note_updater();
+        }
         Ok(())
+    }
+
+    /// Returns the oldest of the transactions that can have updated older outbox rows, since this was last called.
+    pub fn take_updater(&mut self) -> Option<u32> {
+        self.updater.take()
+    }
+
+    fn note_updater(&mut self) {
+        if let Some(WalTransaction { begin, .. }) = self.transaction {
+            let is_older = |known: &u32| known.wrapping_sub(begin.xid).cast_signed() < 0;
+            self.updater = self.updater.filter(is_older).or(Some(begin.xid));
+        }
     }
 
     /// Processes a primary keepalive, which means that the server has sent everything before

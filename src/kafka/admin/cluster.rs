@@ -73,7 +73,7 @@ pub(crate) async fn retention(
     let TopicConfigs::Described(described) = described else {
         UNKNOWN.call_once(|| {
             tracing::warn!(
-                "the topics' retention settings are unknown, because DescribeConfigs is not available: an absent record is not reported as missing if retention or compaction might have removed it"
+                "the topics' retention settings are unknown, because DescribeConfigs is not available: if retention or compaction might have removed a record, its row is kept, but not reported as missing"
             );
         });
         return Ok(BTreeMap::new());

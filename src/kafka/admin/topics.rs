@@ -61,6 +61,8 @@ pub(crate) struct Retention {
     pub is_compacted: bool,
     pub max_age_ms: Option<i64>,
     pub max_bytes: Option<i64>,
+    /// The value of `delete.retention.ms`, for which compaction keeps a tombstone.
+    pub tombstone_ms: Option<i64>,
 }
 
 impl Retention {
@@ -73,6 +75,7 @@ impl Retention {
             is_compacted: policy.contains("compact"),
             max_age_ms: limit("retention.ms"),
             max_bytes: limit("retention.bytes"),
+            tombstone_ms: setting(resource, "delete.retention.ms"),
         })
     }
 }

@@ -109,6 +109,9 @@ pub(crate) struct PruneDetail {
     pub without_record: Option<u64>,
     /// Why the rows were deleted without proof.
     pub unchecked: Option<String>,
+    /// Whether the command has also [recorded the rows](crate::state::rows::deletes) before it deleted them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_noted: bool,
 }
 
 #[apply(detail_of)]

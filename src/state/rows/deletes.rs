@@ -1,19 +1,27 @@
-//! The deletes from outbox tables that the server's statistics have counted.
+//! The deletes from outbox tables that the server's statistics have counted, and that pruning does not explain.
 //!
-//! They include rolled-back ones, such as those with which `cutover` tests its trigger, and only a
-//! superuser can reset them. So a cutover records the counts in its audit record, and only later
-//! deletes are evidence. That also covers the dry runs and failed runs before it.
+//! A row that is deleted during a gap takes its event with it. So each watermark stores the server's count,
+//! and pruning records its rows before it deletes them. Whatever the difference has gained since a watermark
+//! that the position has passed is evidence. A reset of the statistics ends that comparison.
+//!
+//! The count includes rolled-back deletes, such as those with which `cutover` tests its trigger. So a cutover
+//! records the counts in its audit record, and only later deletes are evidence. That also covers the dry runs
+//! and failed runs before it.
 
 use std::fmt;
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio_postgres::types::Json;
 
 use super::ownership::{Ownership, OwnershipPhase};
+use crate::config::{Config, qualified};
 use crate::core::plural::counted;
+use crate::core::{Lsn, quote};
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{CutoverDetail, DeleteBaseline, with_keys};
+use crate::state::audit::{CutoverDetail, DeleteBaseline, PruneDetail, with_keys};
+use crate::state::notes::NoteKind;
 
 const READ: &str = "read the statistics of the outbox tables";
 
@@ -27,10 +35,119 @@ const PERIOD_SQL: &str =
     "(SELECT concat(extract(epoch FROM a.stats_reset), '/', extract(epoch FROM d.stats_reset))
   FROM pg_stat_archiver a, pg_stat_database d WHERE d.datname = current_database())";
 
-/// A table or partition from which rows were deleted.
-#[apply(from_row)]
+/// The name of the count that the setup of a stream stores. The others have the names of their watermarks.
+pub(super) const FIRST_COUNT: &str = "start";
+
+/// A query for the OIDs of the tables of slot `$1`.
+pub(super) const RECORDED_TABLES_SQL: &str = "SELECT (value->>'oid')::oid FROM outbox_tailer.position, jsonb_each(descriptor->'tables') WHERE slot = $1 AND value ? 'oid'";
+
+/// The deletes from all tables of a slot, at one time.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DeleteCount {
+    /// The end of the WAL after the count. Each deleted row was committed before it.
+    lsn: u64,
+    /// Only counts with the same value can be compared. It identifies the tables and the [`PERIOD_SQL`].
+    period: String,
+    /// The server's count, less the rows that pruning has recorded. A DELETE that fails makes it too low.
+    unexplained: i64,
+    /// Whether nothing was pruned in the last minute. A session can take that long to report its deletes.
+    is_settled: bool,
+}
+
+/// Returns a query for the [`DeleteCount`] of the `tables`, which are a query for OIDs. It locks none of them.
+pub(super) fn count_sql(tables: &str) -> String {
+    // A command whose role may not write notes has only its audit record.
+    with_keys!(PruneDetail { rows, is_noted } =>
+        "WITH RECURSIVE root (oid) AS ({tables}),
+         tree (oid) AS (SELECT oid FROM root UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid),
+         pruned (rows, at) AS (
+           SELECT split_part(slot, '/', 4)::bigint, taken_at FROM outbox_tailer.watermark
+           WHERE split_part(slot, '/', 2) = '{kind}' AND split_part(slot, '/', 3) IN (SELECT oid::text FROM tree)
+           UNION ALL SELECT (detail->>'{rows}')::bigint, at FROM outbox_tailer.audit
+           WHERE action = 'prune' AND detail->'{is_noted}' IS DISTINCT FROM 'true')
+         SELECT jsonb_build_object(
+                  'period', {PERIOD_SQL} || ' ' || (SELECT md5(concat(array_agg(oid ORDER BY oid))) FROM root),
+                  'unexplained', coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0) - (SELECT coalesce(sum(rows), 0) FROM pruned),
+                  'is_settled', NOT EXISTS (SELECT FROM pruned WHERE at > now() - interval '1 minute'),
+                  'lsn', pg_current_wal_insert_lsn() - '0/0') AS count
+         FROM tree",
+        kind = NoteKind::Pruned
+    )
+}
+
+impl DeleteCount {
+    /// Counts the deletes from the configured tables.
+    pub(crate) async fn read(client: &impl Query, config: &Config) -> Result<Self> {
+        let sql = count_sql(
+            "SELECT oid FROM unnest($1::text[]) name, LATERAL (SELECT to_regclass(name)::oid) t (oid) WHERE oid IS NOT NULL",
+        );
+        let names = Vec::from_iter(config.tables.iter().map(qualified));
+        let Json(count) = client.one(READ, &sql, &[&names]).await?;
+        Ok(count)
+    }
+
+    /// Stores the count with which a stream begins, so that earlier deletes stop no recovery. Call it
+    /// outside a transaction. A role that may not write notes leaves that to the first watermark.
+    pub(crate) async fn store_first(&self, client: &impl Query, slot: &str) -> Result<()> {
+        match NoteKind::Deletes
+            .write(client, slot, [(FIRST_COUNT, json!(self))])
+            .await
+        {
+            Err(e) if e.sqlstate() == Some("42501") => Ok(()),
+            stored => stored,
+        }
+    }
+
+    /// Returns the number of deletes since `position`, or `None` if none of the `earlier` counts shows it.
+    fn since(&self, mut earlier: Vec<DeleteCount>, position: Lsn) -> Option<i64> {
+        earlier.retain(|count| count.period == self.period && count.lsn <= position.into());
+        earlier.sort_by_key(|count| count.lsn);
+        // A count is too low until the deletes of pruning are reported.
+        let settled = earlier.iter().rposition(|count| count.is_settled)?;
+        let baseline = earlier[settled..].iter().map(|count| count.unexplained);
+        Some(self.unexplained - baseline.max()?)
+    }
+}
+
+/// Returns whether the role may call [`record_pruning`].
+pub(crate) async fn may_record_pruning(client: &impl Query) -> Result<bool> {
+    let sql = "SELECT bool_and(has_table_privilege('outbox_tailer.watermark', p)) FROM unnest('{INSERT,DELETE}'::text[]) p";
+    client.one("read the role's privileges", sql, &[]).await
+}
+
+/// Records that pruning is about to delete up to this many rows of a table or partition. The server counts
+/// them even if the DELETE is rolled back, so this must commit first.
+pub(crate) async fn record_pruning(
+    client: &impl Query,
+    slot: &str,
+    heap: u32,
+    rows: i64,
+) -> Result<()> {
+    let sql = "WITH earlier AS (
+                 DELETE FROM outbox_tailer.watermark WHERE CASE WHEN starts_with(slot, $1) THEN
+                   split_part(slot, '/', 3)::oid = $2 OR NOT EXISTS (SELECT FROM pg_class WHERE oid = split_part(slot, '/', 3)::oid) END
+                 RETURNING split_part(slot, '/', 3)::oid AS heap, split_part(slot, '/', 4)::bigint AS rows)
+               INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
+               SELECT $1 || $2::oid::text || '/' || (coalesce(max(rows), 0) + $3), '0/0', '1:1:' FROM earlier WHERE heap = $2";
+    let (what, prefix) = (
+        NoteKind::Pruned.what("record"),
+        NoteKind::Pruned.prefix(slot),
+    );
+    client.write(&what, sql, &[&prefix, &heap, &rows]).await
+}
+
+/// Deletes that might have taken unpublished events with them.
 pub(crate) struct CountedDeletes {
-    pub oid: u32,
+    place: String,
+    rows: i64,
+    /// The tables and partitions whose counts remain evidence until a superuser resets them. It is empty
+    /// if the next watermark makes that unnecessary.
+    pub lasting: Vec<u32>,
+}
+
+#[apply(from_row)]
+struct HeapDeletes {
+    oid: u32,
     /// The relation's name, quoted for SQL.
     name: String,
     rows: i64,
@@ -40,9 +157,9 @@ impl fmt::Display for CountedDeletes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "PostgreSQL has counted {} in table {} (the count includes deletes that were rolled back, and inserts that ON CONFLICT DO NOTHING has withdrawn in a race)",
+            "PostgreSQL has counted {} in {} (the count includes deletes that were rolled back, and inserts that ON CONFLICT DO NOTHING has withdrawn in a race)",
             counted(self.rows, "deleted row"),
-            self.name
+            self.place
         )
     }
 }
@@ -69,13 +186,50 @@ pub(crate) async fn baseline(
     Ok(Some(baseline))
 }
 
-/// Returns the deletes from these tables and their partitions since the last cutover. It is
-/// meaningful only where `prune` has deleted nothing. A crash or a failover resets the statistics,
-/// so an empty result proves nothing.
+/// Returns the deletes from the `tables` of the configured slot that pruning does not explain, and that can
+/// have followed its `position`.
+///
+/// Without a stored count, it returns those since the last cutover, except from the relations that
+/// `may_be_pruned`. A crash or a failover resets the statistics, so `None` proves nothing.
 pub(crate) async fn unexplained_deletes(
     client: &impl Query,
+    config: &Config,
     tables: &[u32],
-) -> Result<Vec<CountedDeletes>> {
+    position: Option<Lsn>,
+    may_be_pruned: impl Fn(u32) -> bool,
+) -> Result<Option<CountedDeletes>> {
+    let mut heaps = deletes_since_cutover(client, tables).await?;
+    if let Some(position) = position.filter(|_| !heaps.is_empty()) {
+        let notes = NoteKind::Deletes
+            .read(client, &config.postgres.slot)
+            .await?;
+        let earlier = notes
+            .values()
+            .filter_map(|it| serde_json::from_str(it).ok());
+        let now = DeleteCount::read(client, config).await?;
+        if let Some(rows) = now.since(earlier.collect(), position) {
+            let place = match &config.tables[..] {
+                [table] => format!("table {}", quote::text(&table.name())),
+                _ => "the outbox tables".to_owned(),
+            };
+            let lasting = Vec::new();
+            return Ok((rows > 0).then_some(CountedDeletes {
+                place,
+                rows,
+                lasting,
+            }));
+        }
+    }
+    heaps.retain(|heap| !may_be_pruned(heap.oid));
+    Ok(heaps.first().map(|first| CountedDeletes {
+        place: format!("table {}", first.name),
+        rows: first.rows,
+        lasting: heaps.iter().map(|heap| heap.oid).collect(),
+    }))
+}
+
+/// Returns the deletes from these tables and their partitions since the last cutover.
+async fn deletes_since_cutover(client: &impl Query, tables: &[u32]) -> Result<Vec<HeapDeletes>> {
     let sql = format!(
         "SELECT * FROM (
            SELECT oid, oid::regclass::text AS name, pg_stat_get_tuples_deleted(oid) - coalesce(($2::jsonb->>oid::text)::bigint, 0) AS rows
@@ -99,4 +253,47 @@ async fn recorded_counts(client: &impl Query) -> Result<Option<Value>> {
          WHERE action = 'cutover' AND detail->'{counted_deletes}'->>'{period}' = {PERIOD_SQL} ORDER BY id DESC LIMIT 1"
     );
     client.optional(READ, &sql, &[]).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn count(lsn: u64, unexplained: i64, is_settled: bool) -> DeleteCount {
+        let note = json!({ "lsn": lsn, "period": "1/", "unexplained": unexplained, "is_settled": is_settled });
+        serde_json::from_value(note).unwrap()
+    }
+
+    fn since(earlier: &[DeleteCount], position: u64) -> Option<i64> {
+        count(99, 101, true).since(earlier.to_vec(), position.into())
+    }
+
+    #[test]
+    fn only_a_count_that_the_position_has_passed_excuses_deletes() {
+        let earlier = [count(20, 101, true), count(10, 100, true)];
+        assert_eq!(
+            [5, 15, 25].map(|position| since(&earlier, position)),
+            [None, Some(1), Some(0)]
+        );
+        let mut before_a_reset = count(10, 100, true);
+        before_a_reset.period.clear();
+        assert_eq!(since(&[before_a_reset], 25), None);
+    }
+
+    #[test]
+    fn deletes_that_pruning_has_not_reported_yet_are_no_evidence() {
+        assert_eq!(
+            since(&[count(10, 101, true), count(20, -899, false)], 25),
+            Some(0)
+        );
+        assert_eq!(since(&[count(20, -899, false)], 25), None);
+    }
+
+    #[test]
+    fn a_failed_delete_hides_nothing_after_the_next_settled_count() {
+        assert_eq!(
+            since(&[count(10, 500, true), count(20, 100, true)], 25),
+            Some(1)
+        );
+    }
 }

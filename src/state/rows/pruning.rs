@@ -65,7 +65,7 @@ impl KeepReason {
             Self::RepeatedId => "possibly the row of a skipped, parked or never streamed event",
             Self::Unverified => "not found in Kafka",
             Self::Incomparable => {
-                "can no longer be compared with Kafka, because their records might have expired, or they precede a change or a takeover"
+                "can no longer be compared with Kafka, because retention or compaction might have removed their records, or they precede a change or a takeover"
             }
             Self::AwaitingVerification => "no verification pass has compared them yet",
             Self::Partition => {

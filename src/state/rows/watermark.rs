@@ -10,6 +10,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::deletes::{self, FIRST_COUNT};
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
@@ -42,11 +43,12 @@ fn is_own() -> String {
 /// Records a watermark and returns its LSN. The statement's snapshot is taken before the function
 /// reads the end of the WAL.
 ///
-/// It also deletes copies, and thins out old watermarks, so that the interval between two stays near
+/// It also notes the [count of deletes](super::deletes), which is read before that LSN. It deletes copies, and thins out old watermarks, so that the interval between two stays near
 /// a twentieth of their age.
 pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
     let sql = format!(
         "WITH own AS (SELECT lsn, taken_at FROM outbox_tailer.watermark w WHERE {}),
+         counted AS MATERIALIZED ({}),
          kept AS (
            SELECT * FROM own WHERE lsn NOT IN (
              SELECT lsn FROM (
@@ -56,19 +58,22 @@ pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
          thinned AS (
            DELETE FROM outbox_tailer.watermark
            WHERE slot = $1 AND lsn NOT IN (SELECT lsn FROM kept)
-              OR starts_with(slot, $2) AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept)),
+              OR (starts_with(slot, $2) OR starts_with(slot, $3))
+                 AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept UNION ALL SELECT '{FIRST_COUNT}')),
          taken AS (
            INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
-           VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn, taken_at),
+           SELECT $1, pg_current_wal_insert_lsn(), pg_current_snapshot() FROM counted RETURNING lsn, taken_at),
          noted AS (
            INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
-           SELECT $2 || {NAME_SQL} || '/' || pg_current_xact_id()::xid::text, '0/0', '1:1:', 'epoch' FROM taken)
+           SELECT prefix || {NAME_SQL} || '/' || value, '0/0', '1:1:', 'epoch'
+           FROM taken, counted, LATERAL (VALUES ($2, pg_current_xact_id()::xid::text), ($3, count::text)) note (prefix, value))
          SELECT lsn FROM taken",
-        is_own()
+        is_own(),
+        deletes::count_sql(deletes::RECORDED_TABLES_SQL)
     );
-    let notes = NoteKind::Origin.prefix(slot);
+    let [origins, counts] = [NoteKind::Origin, NoteKind::Deletes].map(|kind| kind.prefix(slot));
     client
-        .one("record a watermark", &sql, &[&slot, &notes])
+        .one("record a watermark", &sql, &[&slot, &origins, &counts])
         .await
 }
 
@@ -228,13 +233,31 @@ impl Watermark {
     }
 }
 
-/// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.
-pub(crate) async fn times(client: &impl Query, slot: &str) -> Result<Vec<(FullXid, i64)>> {
+/// The snapshot of a watermark, and its time.
+#[apply(from_row)]
+pub(crate) struct WatermarkTime {
+    /// A transaction with a smaller id has ended before that time.
+    pub xmin: FullXid,
+    /// A transaction with this id or a greater one has ended after that time.
+    pub xmax: FullXid,
+    /// The time in milliseconds since 1970.
+    pub at_ms: i64,
+}
+
+/// Returns the slot's watermarks in ascending order.
+pub(crate) async fn snapshots(client: &impl Query, slot: &str) -> Result<Vec<WatermarkTime>> {
     let sql = format!(
-        "SELECT pg_snapshot_xmax(snapshot)::text::bigint, floor(extract(epoch FROM taken_at) * 1000)::bigint
-         FROM outbox_tailer.watermark w WHERE {} ORDER BY 1, 2",
+        "SELECT pg_snapshot_xmin(snapshot)::text::bigint AS xmin, pg_snapshot_xmax(snapshot)::text::bigint AS xmax,
+                floor(extract(epoch FROM taken_at) * 1000)::bigint AS at_ms
+         FROM outbox_tailer.watermark w WHERE {} ORDER BY 2, 3",
         is_own()
     );
     let notes = NoteKind::Origin.prefix(slot);
     client.rows(READ, &sql, &[&slot, &notes]).await
+}
+
+/// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.
+pub(crate) async fn times(client: &impl Query, slot: &str) -> Result<Vec<(FullXid, i64)>> {
+    let snapshots = snapshots(client, slot).await?;
+    Ok(snapshots.iter().map(|it| (it.xmax, it.at_ms)).collect())
 }

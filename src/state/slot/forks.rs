@@ -127,6 +127,18 @@ fn before(time_ms: i64) -> Fork {
     }
 }
 
+async fn read_records(client: &Client, slot: &str) -> Result<Vec<Json<ForkDetail>>> {
+    let sql =
+        "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
+    client.rows(DETERMINE, sql, &[&slot]).await
+}
+
+/// Returns the forks that recoveries have stored. Their transaction ids can be those of another server.
+pub(crate) async fn stored(client: &Client, slot: &str) -> Result<Vec<Fork>> {
+    let records = read_records(client, slot).await?.into_iter();
+    Ok(records.flat_map(|Json(record)| record.forks).collect())
+}
+
 impl Forks {
     /// Reads the stored forks and derives new ones. Needs only the worker's privileges.
     ///
@@ -143,8 +155,7 @@ impl Forks {
         let chronology = Chronology::read(client).await?;
         let schema_xid = chronology.of_catalog_row(traces.schema_xmin);
         let system = &server.system;
-        let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
-        let stored: Vec<Json<ForkDetail>> = client.rows(DETERMINE, sql, &[&slot]).await?;
+        let stored = read_records(client, slot).await?;
         let now = ForkDiscovery {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,

@@ -82,14 +82,15 @@ impl Recheck {
     }
 
     /// Returns an SQL condition for these rows of an outbox table. `id` and `key` are SQL expressions.
-    pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: &str) -> String {
+    /// Without a key, any matches.
+    pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: Option<&str>) -> String {
         format!(
             "EXISTS (SELECT FROM outbox_tailer.unverified u WHERE u.slot = {} AND u.table_oid = {table}::oid AND {}
-                       AND u.id_hash = {} AND u.key_hash = {})",
+                       AND u.id_hash = {} AND {})",
             escape_literal(slot),
             self.condition(),
             hash(id),
-            hash(key)
+            key.map_or("true".to_owned(), |key| format!("u.key_hash = {}", hash(key)))
         )
     }
 }
@@ -104,6 +105,8 @@ pub(crate) fn hash(column: &str) -> String {
 pub(crate) enum Listed {
     /// Those that need an operator.
     Problem,
+    /// The same, for a table whose id column was replaced. Only the key still leads to their rows.
+    ProblemOfKey,
     /// Those that a later pass will compare.
     Postponed,
     Incomparable,
@@ -114,17 +117,19 @@ impl Listed {
     ///
     /// A problem also keeps the rows of other keys with its id, because the key's column or text can have changed.
     pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: &str) -> String {
+        let has_id = format!("u.id_hash = {}", hash(id));
         let has_key = format!("u.key_hash = {}", hash(key));
         let condition = match self {
-            Listed::Problem => IS_PROBLEM,
-            Listed::Postponed => &format!("{has_key} AND u.verdict IN ('accounted_for', 'due')"),
-            Listed::Incomparable => &format!("u.verdict = '{NOT_FOUND}'"),
+            Listed::Problem => format!("{has_id} AND {IS_PROBLEM}"),
+            Listed::ProblemOfKey => format!("{has_key} AND {IS_PROBLEM}"),
+            Listed::Postponed => {
+                format!("{has_id} AND {has_key} AND u.verdict IN ('accounted_for', 'due')")
+            }
+            Listed::Incomparable => format!("{has_id} AND u.verdict = '{NOT_FOUND}'"),
         };
         format!(
-            "EXISTS (SELECT FROM outbox_tailer.unverified u
-                     WHERE u.slot = {} AND u.table_oid = {table}::oid AND u.id_hash = {} AND {condition})",
-            escape_literal(slot),
-            hash(id)
+            "EXISTS (SELECT FROM outbox_tailer.unverified u WHERE u.slot = {} AND u.table_oid = {table}::oid AND {condition})",
+            escape_literal(slot)
         )
     }
 }
@@ -133,6 +138,13 @@ impl Listed {
 pub(crate) async fn has_entries(client: &impl Query, slot: &str, table: u32) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.unverified WHERE slot = $1 AND table_oid = $2::oid)";
     client.one(ACCESS, sql, &[&slot, &table]).await
+}
+
+/// Returns a text that changes when any slot lists or unlists an event, and when an operator releases rows.
+pub(crate) async fn version(client: &impl Query) -> Result<String> {
+    let sql = "SELECT concat((SELECT max(id) FROM outbox_tailer.audit), array_agg(counts ORDER BY counts))
+               FROM (SELECT slot, verdict, count(*) FROM outbox_tailer.unverified GROUP BY 1, 2) counts";
+    client.one(ACCESS, sql, &[]).await
 }
 
 /// Deletes the [`NOT_FOUND`] entries, so that `prune` may delete their rows.
@@ -234,33 +246,27 @@ pub(crate) async fn store(
         .await
 }
 
-/// Deletes the entries of events whose records have been found.
-pub(crate) async fn delete(
-    client: &impl Query,
-    slot: &str,
-    events: &[UnverifiedEvent],
-) -> Result<()> {
-    let sql = "DELETE FROM outbox_tailer.unverified u USING unnest($2::oid[], $3::text[], $4::text[]) e (table_oid, id, key)
-               WHERE u.slot = $1 AND u.table_oid = e.table_oid AND u.id_hash = hashtextextended(e.id, 0) AND u.key_hash = hashtextextended(e.key, 0)";
-    let (tables, ids, keys) = identities(events);
-    client
-        .write(ACCESS, sql, &[&slot, &tables, &ids, &keys])
-        .await
-}
-
-/// Works like [`delete`] for any number of events, and returns that number.
+/// Deletes the entries of events whose records have been found, and returns the number of those events.
+/// In the tables `rekeyed`, an entry can have any key.
 pub(crate) async fn delete_all(
     client: &impl Query,
     slot: &str,
+    rekeyed: &[u32],
     mut events: impl Iterator<Item = Result<UnverifiedEvent>>,
 ) -> Result<u64> {
+    let sql = "DELETE FROM outbox_tailer.unverified u USING unnest($2::oid[], $3::text[], $4::text[]) e (table_oid, id, key)
+               WHERE u.slot = $1 AND u.table_oid = e.table_oid AND u.id_hash = hashtextextended(e.id, 0)
+                 AND (u.key_hash = hashtextextended(e.key, 0) OR e.table_oid = ANY ($5))";
     let mut count = 0;
     loop {
         let batch = events.by_ref().take(BATCH).collect::<Result<Vec<_>>>()?;
         if batch.is_empty() {
             return Ok(count);
         }
-        delete(client, slot, &batch).await?;
+        let (tables, ids, keys) = identities(&batch);
+        client
+            .write(ACCESS, sql, &[&slot, &tables, &ids, &keys, &rekeyed])
+            .await?;
         count += batch.len() as u64;
     }
 }

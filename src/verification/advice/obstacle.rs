@@ -1,6 +1,6 @@
 //! Finds out why publishing events from their rows would be refused, do harm, or clear nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -17,6 +17,7 @@ use crate::state::slot::position::{self, PositionRow};
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::not_streamed;
 use crate::state::undelivered::unverified::{UnverifiedEvent, UnverifiedFilter};
+use crate::verification::listed::ListedEvents;
 
 /// `status` and `check` must answer although a server does not.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
@@ -31,8 +32,8 @@ pub(super) enum Obstacle {
     UnrecordedChange(String),
     /// An event might belong to this compacted topic.
     Compacted(String),
-    /// These missing events were listed before their key changed, so `repair` does not recognize their rows.
-    Rekeyed { table: String, ids: Vec<String> },
+    /// All missing events are dead letters. These are the ids of the first ones, by table.
+    LostDeadLetters(BTreeMap<String, Vec<String>>),
     /// No row has the id and the key of a listed event.
     WithoutRows,
 }
@@ -154,59 +155,46 @@ impl Stream {
             return Ok(Some(compacted));
         }
 
-        let mut may_have_rows = count == 0 || count > events.len() as u64;
-        for (table, oid, mut listed) in by_table {
-            let stored = StoredTable::describe(client, table, oid).await?;
-            let with_row = stored_ids(client, &stored, &listed, Match::IdAndKey).await?;
-            may_have_rows |= !with_row.is_empty();
-            listed.retain(|event| event.verdict == "missing" && !with_row.contains(&event.id));
-            // An id that is not unique can be that of another key's event.
-            if !listed.is_empty()
-                && stored.standings.event.is_id_unique
-                && self.has_new_format(table).await?
-            {
-                let ids = stored_ids(client, &stored, &listed, Match::Id).await?;
-                if !ids.is_empty() {
-                    let ids = ids.into_iter().take(IDS_MAX).collect();
-                    let table = table.name();
-                    return Ok(Some(Obstacle::Rekeyed { table, ids }));
+        let is_missing = |event: &&UnverifiedEvent| event.verdict == "missing";
+        let is_letter = |event: &&UnverifiedEvent| event.reason.as_deref() == Some("dead_letter");
+        if !with_missing.is_empty() && events.iter().filter(is_missing).all(|it| is_letter(&it)) {
+            let mut ids = BTreeMap::<_, Vec<_>>::new();
+            for (table, _, listed) in &by_table {
+                for event in listed.iter().copied().filter(is_letter).take(IDS_MAX) {
+                    ids.entry(table.name()).or_default().push(event.id.clone());
                 }
             }
+            return Ok(Some(Obstacle::LostDeadLetters(ids)));
+        }
+
+        let mut may_have_rows = count == 0 || count > events.len() as u64;
+        let entries = ListedEvents::read(client, config, &list.name).await?;
+        for (table, oid, listed) in by_table {
+            let stored = StoredTable::describe(client, table, oid).await?;
+            may_have_rows |= has_row(client, &stored, &listed, entries.is_rekeyed(oid)).await?;
         }
         Ok((!may_have_rows).then_some(Obstacle::WithoutRows))
     }
-
-    async fn has_new_format(&self, table: &TableConfig) -> Result<bool> {
-        let (client, config) = (&self.sql.client, &self.config);
-        let recorded = Destinations::read(client, &config.postgres.slot).await?;
-        let earlier = recorded.earlier(client, config, &self.row).await?;
-        Ok(earlier.format_before(table).is_some())
-    }
 }
 
-#[derive(PartialEq)]
-enum Match {
-    Id,
-    IdAndKey,
-}
-
-/// Returns the ids of those events that have a row.
-async fn stored_ids(
+/// Returns whether one of the events has a row. With `is_rekeyed`, that can have any key.
+async fn has_row(
     client: &Client,
     table: &StoredTable,
     events: &[&UnverifiedEvent],
-    by: Match,
-) -> Result<BTreeSet<String>> {
+    is_rekeyed: bool,
+) -> Result<bool> {
     let mut selection = Selection {
         id: events.iter().map(|event| event.id.clone()).collect(),
         ..Selection::default()
     };
-    if by == Match::IdAndKey {
+    if !is_rekeyed {
         selection.id_keys = events.iter().map(|event| event.key.clone()).collect();
     }
     let condition = selection.condition(client, table).await?;
-    let StoredTable { id, from, .. } = table;
-    let sql = format!("SELECT DISTINCT format('%s', {id}) FROM {from} WHERE {condition}");
-    let ids: Vec<String> = client.rows(READ_TABLE, &sql, &[]).await?;
-    Ok(BTreeSet::from_iter(ids))
+    let sql = format!(
+        "SELECT EXISTS (SELECT FROM {} WHERE {condition})",
+        table.from
+    );
+    client.one(READ_TABLE, &sql, &[]).await
 }

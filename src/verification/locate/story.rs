@@ -86,9 +86,7 @@ impl Story {
         for event in summary.into_kept()? {
             let event = event?;
             // A record with the id of an event that is not due in Kafka belongs to another event.
-            let is_due = event.verdict.has_record()
-                || event.verdict.needs_operator()
-                || event.verdict == Verdict::TypeChanged;
+            let is_due = event.verdict.is_found() || event.verdict.needs_operator();
             let row = (event.table_index, event.id, event.key.unwrap_or_default());
             by_row
                 .entry(row)

@@ -4,7 +4,7 @@
 //! If a row lacks a record, a pass therefore looks back a little, which finds a row that was updated
 //! soon after its INSERT. Only then does it search the whole topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::Client;
 
 use super::backlog::{BacklogStep, RowCounts, STEP_ROWS};
-use super::outcome::{Outcome, RowFacts, shows_record};
+use super::detached::DetachedPartition;
 use crate::config::Config;
-use crate::core::Lsn;
-use crate::error::{Error, Result};
+use crate::core::{Lsn, quote};
+use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
@@ -25,14 +25,17 @@ use crate::postgres::xid::FullXid;
 use crate::state::audit::Destinations;
 use crate::state::milestones;
 use crate::state::rows::condition::Condition;
+use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::standing::Standing;
 use crate::state::rows::verification::{self, VerificationCursor, VerifiedTable};
 use crate::state::rows::watermark;
-use crate::state::slot::position;
+use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::lost_topics;
 use crate::state::undelivered::unverified::{self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent};
+use crate::verification::judgement::{Fate, Judgement};
+use crate::verification::listed::ListedEvents;
 use crate::verification::records::{CLOCK_MARGIN_MS, RecordScope, RecordSpan};
-use crate::verification::rows::{RowCondition, too_many};
+use crate::verification::rows::{OldRows, PassFacts, RowCondition, too_many};
 use crate::verification::summary::{ComparedEvent, Summary};
 use crate::verification::verdict::Verdict;
 use crate::verification::{Scope, TRANSACTION_WAIT, compare};
@@ -64,7 +67,7 @@ pub(super) struct PassTable {
     pub verified: VerifiedTable,
     /// The transactions of the incomparable rows that `verified` does not have yet.
     pub incomparable: Option<Range<FullXid>>,
-    /// See [`RowFacts::might_be_unstreamed`].
+    /// See [`PassFacts::might_be_unstreamed`].
     pub might_be_unstreamed: bool,
     /// Whether each new row has the id of the transaction that published it.
     pub has_original_xids: bool,
@@ -89,13 +92,18 @@ pub(super) struct Pass<'a> {
 }
 
 /// Why a pass compares rows.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Occasion {
+#[derive(Clone, Copy)]
+enum Occasion<'a> {
     /// They were written since the previous pass.
     New,
     /// They were postponed, and have been published since.
     Due,
-    Backlog,
+    /// They are listed for an operator.
+    Listed,
+    /// They are in the backlog. Those up to this transaction were another publisher's.
+    Backlog(Option<FullXid>),
+    /// Their partition has left its table.
+    Detached(&'a DetachedPartition),
 }
 
 /// The records that one comparison reads.
@@ -103,8 +111,20 @@ enum Search {
     Span(RecordSpan),
     /// The new records, and some before them.
     LookBack,
-    /// The whole topics. Only in the topics without such offsets can an old record have been removed.
-    Whole(Offsets),
+    /// The whole topics, in which only the record of an old row can precede the new ones.
+    Whole,
+    /// The same, with the other rows of the keys. That takes longest, and only compaction calls for it.
+    WholeKeys,
+}
+
+impl Search {
+    /// Returns the search of the whole topics that can change the result of a narrower one, if there is one.
+    fn after(summary: &Summary, open: &[Verdict]) -> Option<Self> {
+        match summary.lacks_proof_for(&[Verdict::Compaction]) {
+            true => Some(Search::WholeKeys),
+            false => summary.lacks_proof_for(open).then_some(Search::Whole),
+        }
+    }
 }
 
 impl Pass<'_> {
@@ -115,9 +135,6 @@ impl Pass<'_> {
         searches_old_records: bool,
     ) -> Result<()> {
         let Pass { client, name, .. } = *self;
-        let listed = |recheck: Recheck| {
-            move |table: &StoredTable| recheck.rows(name, table.oid, &table.id, &table.key)
-        };
         if let Some(oldest) = Recheck::Repairable.oldest(client, name).await? {
             // In a topic that was recreated or truncated, new records can precede the offsets.
             let mut offsets = self.previous_offsets.clone();
@@ -129,12 +146,12 @@ impl Pass<'_> {
             offsets.retain(|topic, _| !outdated.contains(topic));
             let mut searches = vec![Search::Span(RecordSpan::From(offsets))];
             searches.extend(searches_old_records.then(|| Search::Span(old_records(oldest))));
-            let rows = listed(Recheck::Repairable);
+            let list = ListedEvents::read(client, self.config, name).await?;
+            let rows = |table: &StoredTable| list.rows(Recheck::Repairable, table);
             for search in searches {
-                let summary = compare(self.config, self.scope(&rows, &search, |_| true)).await?;
-                let found = summary.into_cleared(shows_record(self.config.prune.compare_values))?;
-                let entries = found.map(|event| Ok(self.entry(event?)));
-                unverified::delete_all(client, name, entries).await?;
+                let scope = self.scope(&rows, &search, Occasion::Listed);
+                list.clear(client, compare(self.config, scope).await?)
+                    .await?;
             }
             self.recheck_rerouted().await?;
         }
@@ -143,9 +160,8 @@ impl Pass<'_> {
             unverified::mark_due_by_key(client, name, table, verified.oid).await?;
         }
         if Recheck::Due.oldest(client, name).await?.is_some() {
-            let summary = self
-                .search_backwards(&listed(Recheck::Due), Occasion::Due)
-                .await?;
+            let rows = |it: &StoredTable| Recheck::Due.rows(name, it.oid, &it.id, Some(&it.key));
+            let summary = self.search_backwards(&rows, Occasion::Due).await?;
             self.store(summary, Occasion::Due).await?;
             unverified::delete_due(client, name).await?;
         }
@@ -178,13 +194,15 @@ impl Pass<'_> {
         {
             let rows = |table: &StoredTable| match switched.get(&table.name) {
                 Some(&xid) => {
-                    Recheck::MissingSince(xid).rows(name, table.oid, &table.id, &table.key)
+                    Recheck::MissingSince(xid).rows(name, table.oid, &table.id, Some(&table.key))
                 }
                 None => "false".to_owned(),
             };
-            let is_rerouted =
-                |verdict| matches!(verdict, Verdict::EarlierTopic | Verdict::EarlierFormat);
-            let summary = compare(config, self.scope(&rows, &self.new_records(), |_| true)).await?;
+            let is_rerouted = |it: Judgement| {
+                matches!(it.verdict, Verdict::EarlierTopic | Verdict::EarlierFormat)
+            };
+            let scope = self.scope(&rows, &self.new_records(), Occasion::Listed);
+            let summary = compare(config, scope).await?;
             let mut rerouted = summary.into_cleared(is_rerouted)?.peekable();
             while rerouted.peek().is_some() {
                 let batch = rerouted.by_ref().take(BATCH);
@@ -246,6 +264,8 @@ impl Pass<'_> {
         let backlog = self.tables.iter().map(|table| &table.verified);
         let backlog = BTreeMap::from_iter(backlog.map(|it| (it.oid, backlog_of(it, step.until))));
         let until_ms = until_ms.saturating_add(CLOCK_MARGIN_MS);
+        let takeover = milestones::takeover(self.client, &self.config.postgres.slot).await?;
+        let occasion = Occasion::Backlog(takeover);
         for part in 0..step.parts {
             let rows = |table: &StoredTable| {
                 let mut rows = backlog
@@ -259,18 +279,23 @@ impl Pass<'_> {
                 without_polled(table, rows)
             };
             let likely = Search::Span(RecordSpan::FromOldestRow { until_ms });
-            let mut summary = self.compare_published(&rows, &likely, true).await?;
-            if summary.count(Verdict::lacks_record) > 0 {
+            let mut summary = self
+                .compare_published(&rows, &likely, occasion, true)
+                .await?;
+            if !summary.unproven.is_empty() {
                 drop(summary);
                 let older = Search::Span(RecordSpan::Until(until_ms));
-                summary = self.compare_published(&rows, &older, false).await?;
-                if summary.has(Verdict::Missing) && until_ms < now_ms() {
-                    drop(summary);
-                    let whole = Search::Span(RecordSpan::Whole);
-                    summary = self.compare_published(&rows, &whole, false).await?;
-                }
+                summary = self
+                    .compare_published(&rows, &older, occasion, false)
+                    .await?;
+                let open: &[_] = if until_ms < now_ms() {
+                    &[Verdict::Missing]
+                } else {
+                    &[]
+                };
+                summary = self.search_whole(summary, open, &rows, occasion).await?;
             }
-            self.store(summary, Occasion::Backlog).await?;
+            self.store(summary, occasion).await?;
         }
         for table in &mut self.tables {
             table.verified.cover(step.until);
@@ -297,48 +322,121 @@ impl Pass<'_> {
         verification::advance(client, name, &self.cursor).await
     }
 
-    /// Records the rows that `prune` must keep.
-    async fn store(&mut self, summary: Summary, occasion: Occasion) -> Result<()> {
-        let Pass {
-            config,
-            client,
-            name,
-            ..
-        } = *self;
-        self.report.compared_events += summary.count(|_| true);
-        let takeover = match occasion {
-            Occasion::Backlog => milestones::takeover(client, &config.postgres.slot).await?,
-            _ => None,
+    /// Compares the rows that no pass has reached in the partitions that have left their tables. `previous` is
+    /// the cursor before this pass. Call it after the scans, which would miss a partition that leaves meanwhile.
+    pub(super) async fn compare_detached(
+        &mut self,
+        row: &PositionRow,
+        previous: &VerificationCursor,
+    ) -> Result<()> {
+        let Pass { config, client, .. } = *self;
+        let (since, until) = (previous.verified_before, self.cursor.verified_before);
+        for (at, table) in config.tables.iter().enumerate() {
+            let verified = &self.tables[at].verified;
+            let recorded = previous.tables.iter().find(|it| it.oid == verified.oid);
+            let name = table.name();
+            let mut departed =
+                BTreeSet::from_iter(row.descriptor.partitions_of(&name).map(|(oid, ..)| oid));
+            let heaps = recorded
+                .into_iter()
+                .chain([verified])
+                .flat_map(|it| &it.heaps);
+            departed.extend(
+                heaps
+                    .map(|heap| heap.oid)
+                    .filter(|oid| *oid != verified.oid),
+            );
+            if departed.is_empty() {
+                continue;
+            }
+            let now = VerifiedTable::of(client, table, verified.oid).await?;
+            let mut others = self
+                .tables
+                .iter()
+                .map(|it| &it.verified)
+                .filter(|it| it.oid != now.oid);
+            let elsewhere = BTreeSet::from_iter(
+                others
+                    .by_ref()
+                    .flat_map(|it| &it.heaps)
+                    .map(|heap| heap.oid),
+            );
+            departed.retain(|oid| now.heap(*oid).is_none() && !elsewhere.contains(oid));
+            let mut finished = &verified.detached & &departed;
+            for partition in
+                DetachedPartition::find(client, table, &(&departed - &finished)).await?
+            {
+                let rows = partition.uncompared_rows(recorded, since, until);
+                if rows != Condition::FALSE {
+                    self.compare_partition(&partition, &rows).await?;
+                }
+                finished.extend(partition.is_finished_before(until).then_some(partition.oid));
+            }
+            self.tables[at].verified.detached = finished;
+        }
+        Ok(())
+    }
+
+    /// Lists the missing events of a detached partition. It only warns if the partition cannot be read.
+    async fn compare_partition(
+        &mut self,
+        partition: &DetachedPartition,
+        rows: &Condition,
+    ) -> Result<()> {
+        let occasion = Occasion::Detached(partition);
+        let rows = |table: &StoredTable| without_polled(table, rows.to_string());
+        let compared = match partition.is_readable {
+            true => self.search_backwards(&rows, occasion).await,
+            false => Err(Error::usage("this role may not read it")),
         };
+        let name = format!("{}.{}", partition.schema, partition.name);
+        let (name, listed) = (quote::text(&name), self.report.unverified_events);
+        match compared {
+            Ok(summary) => self.store(summary, occasion).await?,
+            Err(e) if e.kind == ErrorKind::Usage => tracing::warn!(
+                "could not compare the last rows of detached partition {name} with Kafka: {}; to compare them, attach it again and run `outbox-tailer verify`",
+                e.cause()
+            ),
+            Err(e) => return Err(e),
+        }
+        if self.report.unverified_events > listed {
+            tracing::error!(
+                "detached partition {name} has events that are not in Kafka, so do not drop it"
+            );
+        }
+        Ok(())
+    }
+
+    /// Records the rows that `prune` must keep, unless their standing shows that.
+    async fn store(&mut self, summary: Summary, occasion: Occasion<'_>) -> Result<()> {
+        let Pass { client, name, .. } = *self;
+        self.report.compared_events += summary.count(|_| true);
         let mut entries = Vec::new();
         for event in summary.into_kept()? {
             let event = event?;
-            let table = &mut self.tables[event.table_index];
-            let xid = event.xmin.before(self.cursor.verified_before);
-            let facts = RowFacts {
-                can_be_old: occasion != Occasion::New || !table.has_original_xids,
-                precedes_takeover: Some(xid) <= takeover && event.verdict != Verdict::Unpublishable,
-                might_be_unstreamed: table.might_be_unstreamed,
-            };
-            match Outcome::of(event.verdict, facts, config.prune.compare_values) {
-                Outcome::Settled => {}
-                Outcome::Postponed => entries.push(self.entry(event)),
-                // The cursor has passed such a row already, so only its entry keeps it.
-                Outcome::Incomparable if occasion == Occasion::Due => {
-                    self.report.incomparable_events += 1;
-                    entries.push(self.incomparable_entry(event));
-                }
-                Outcome::Incomparable => {
-                    self.report.incomparable_events += 1;
-                    let known = table.incomparable.get_or_insert(xid..xid + 1);
-                    *known = known.start.min(xid)..known.end.max(xid + 1);
-                }
-                Outcome::Unverified => {
+            match (event.fate, occasion) {
+                (Fate::Report, _) => {
                     let entry = self.entry(event);
                     self.report.unverified_events += 1;
                     self.report.first_unverified.get_or_insert(entry.clone());
                     entries.push(entry);
                 }
+                // `prune` does not delete these rows.
+                (_, Occasion::Detached(_)) => {}
+                // The cursor has passed such a row already, so only its entry keeps it.
+                (Fate::Keep(KeepReason::Incomparable), Occasion::Due) => {
+                    self.report.incomparable_events += 1;
+                    entries.push(self.incomparable_entry(event));
+                }
+                (Fate::Keep(KeepReason::Incomparable), _) => {
+                    self.report.incomparable_events += 1;
+                    let xid = event.xmin.before(self.cursor.verified_before);
+                    let table = &mut self.tables[event.table_index];
+                    let known = table.incomparable.get_or_insert(xid..xid + 1);
+                    *known = known.start.min(xid)..known.end.max(xid + 1);
+                }
+                _ if event.verdict.is_postponed() => entries.push(self.entry(event)),
+                _ => {}
             }
             if entries.len() == BATCH {
                 unverified::store(client, name, &std::mem::take(&mut entries)).await?;
@@ -366,37 +464,31 @@ impl Pass<'_> {
     async fn search_backwards(
         &mut self,
         rows: RowCondition<'_>,
-        occasion: Occasion,
+        occasion: Occasion<'_>,
     ) -> Result<Summary> {
-        let is_new = occasion == Occasion::New;
-        let is_found = shows_record(self.config.prune.compare_values);
+        const OPEN: &[Verdict] = &[Verdict::Missing, Verdict::Retention];
+        let is_new = matches!(occasion, Occasion::New);
         let summary = self
-            .compare_published(rows, &self.new_records(), is_new)
+            .compare_published(rows, &self.new_records(), occasion, is_new)
             .await?;
-        if summary.count(|verdict| verdict.lacks_record() && !is_found(verdict)) == 0 {
+        if summary.unproven.is_empty() {
             return Ok(summary);
         }
         drop(summary);
         let summary = self
-            .compare_published(rows, &Search::LookBack, false)
+            .compare_published(rows, &Search::LookBack, occasion, false)
             .await?;
-        if !summary.has(Verdict::Missing) && !summary.has(Verdict::Retention) {
+        let Some(whole) = Search::after(&summary, OPEN) else {
             return Ok(summary);
-        }
-        let mut offsets = self.previous_offsets.clone();
-        for (index, table) in self.config.tables.iter().enumerate() {
+        };
+        for index in 0..self.tables.len() {
             self.tables[index].has_original_xids = self.has_original_xids(index).await?;
-            if !is_new || !self.tables[index].has_original_xids {
-                offsets.retain(|topic, _| !table.topic.may_route_to(topic));
-            }
         }
         let are_all_new = is_new && self.tables.iter().all(|table| table.has_original_xids);
-        let whole = Search::Whole(offsets);
-        let search = self.compare_published(rows, &whole, false);
-        if !are_all_new {
-            drop(summary);
-            return search.await;
+        if !are_all_new || matches!(whole, Search::WholeKeys) {
+            return self.search_whole(summary, OPEN, rows, occasion).await;
         }
+        let search = self.compare_published(rows, &whole, occasion, false);
         // The server counts updates late, and can forget them. Otherwise this search finds nothing.
         timeout(SEARCH_TIMEOUT, search).await.unwrap_or_else(|_| {
             tracing::warn!(
@@ -406,19 +498,42 @@ impl Pass<'_> {
         })
     }
 
+    /// Returns the result of searching the whole topics, if that can change a verdict of `summary` that is
+    /// `open` or compaction.
+    async fn search_whole(
+        &self,
+        mut summary: Summary,
+        mut open: &[Verdict],
+        rows: RowCondition<'_>,
+        occasion: Occasion<'_>,
+    ) -> Result<Summary> {
+        while let Some(search) = Search::after(&summary, open) {
+            drop(summary);
+            summary = self
+                .compare_published(rows, &search, occasion, false)
+                .await?;
+            if matches!(search, Search::WholeKeys) {
+                break;
+            }
+            open = &[];
+        }
+        Ok(summary)
+    }
+
     /// Compares rows, and again if the worker had yet to publish some of them. With `is_limited`, it
     /// fails if they are [`too_many`].
     async fn compare_published(
         &self,
         rows: RowCondition<'_>,
         search: &Search,
+        occasion: Occasion<'_>,
         is_limited: bool,
     ) -> Result<Summary> {
         let mut has_waited = false;
         loop {
             let scope = Scope {
                 rows_max: is_limited.then_some(NEW_ROWS_MAX),
-                ..self.scope(rows, search, might_be_kept)
+                ..self.scope(rows, search, occasion)
             };
             let summary = Box::pin(compare(self.config, scope)).await?;
             if summary.has(Verdict::OpenTransaction) {
@@ -448,12 +563,23 @@ impl Pass<'_> {
         &'s self,
         rows: RowCondition<'s>,
         search: &Search,
-        keep: fn(Verdict) -> bool,
+        occasion: Occasion<'s>,
     ) -> Scope<'s> {
         let span = match search {
             Search::Span(span) => span.clone(),
-            Search::LookBack => RecordSpan::From(self.previous_offsets.clone()),
-            Search::Whole(offsets) => RecordSpan::From(offsets.clone()),
+            _ => RecordSpan::From(self.previous_offsets.clone()),
+        };
+        let facts = |table: &PassTable| PassFacts {
+            old_rows: match occasion {
+                Occasion::New if table.has_original_xids => OldRows::None,
+                Occasion::New | Occasion::Detached(_) => OldRows::Changed,
+                _ => OldRows::All,
+            },
+            might_be_unstreamed: table.might_be_unstreamed,
+            takeover: match occasion {
+                Occasion::Backlog(takeover) => takeover,
+                _ => None,
+            },
         };
         let is_recent = matches!(search, Search::Span(RecordSpan::From(_)) | Search::LookBack);
         let rate = match is_recent || self.config.verify.is_some() {
@@ -462,17 +588,28 @@ impl Pass<'_> {
         };
         Scope {
             condition: Some(rows),
+            reads_whole_keys: matches!(search, Search::WholeKeys),
+            detached: match occasion {
+                Occasion::Detached(partition) => Some(partition),
+                _ => None,
+            },
+            facts: (self.tables.iter())
+                .map(|it| (it.verified.oid, facts(it)))
+                .collect(),
             timer: Some(self.timer),
             committed_before: Some(self.committed_before),
             records: RecordScope {
                 span,
                 looks_back: matches!(search, Search::LookBack),
-                reads_whole_topics: matches!(search, Search::Whole(_)),
+                reads_whole_topics: matches!(search, Search::Whole | Search::WholeKeys),
                 rate: Some(rate),
                 ..RecordScope::default()
             },
             wait: TRANSACTION_WAIT,
-            keep: Some(keep),
+            keep: match occasion {
+                Occasion::Listed => Some(|_| true),
+                _ => Some(|it| it.lacks_proof() || it.verdict.is_postponed()),
+            },
             ..Scope::default()
         }
     }
@@ -503,15 +640,6 @@ fn without_polled(table: &StoredTable, rows: String) -> String {
     }
     let is_compared = |standing| standing != Standing::Polled;
     format!("{rows} AND {}", table.standings.any("true", is_compared))
-}
-
-/// Returns whether a verdict can have another outcome than [`Outcome::Settled`].
-fn might_be_kept(verdict: Verdict) -> bool {
-    let worst = RowFacts {
-        might_be_unstreamed: true,
-        ..RowFacts::default()
-    };
-    Outcome::of(verdict, worst, true) != Outcome::Settled
 }
 
 /// Returns where to search again for the events that were listed at `listed_at` or later. `repair`

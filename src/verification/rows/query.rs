@@ -8,6 +8,7 @@ use tokio_postgres::types::Type;
 use uuid::Uuid;
 
 use crate::error::{Error, Result};
+use crate::outbox::blanked;
 use crate::outbox::reading::{self, is_integer};
 use crate::outbox::rows::StoredTable;
 use crate::state::rows::standing::Standing;
@@ -24,6 +25,7 @@ pub(super) struct RowQuery {
     /// The standing that the row has once the worker has confirmed it.
     standing: usize,
     was_missing: usize,
+    is_blank: usize,
     pub sql: String,
 }
 
@@ -55,6 +57,7 @@ impl RowQuery {
             order: rank_columns.into_iter().map(&mut select).collect(),
             standing: select(table.standings.sql("true")),
             was_missing: select(was_missing),
+            is_blank: select(blanked::is_blank(&table.standings.event)),
             sql: format!(
                 "SELECT {} FROM {} WHERE {}",
                 items.join(", "),
@@ -89,6 +92,10 @@ impl RowQuery {
 
     pub(super) fn was_missing(&self, row: &Row) -> bool {
         row.get(self.was_missing)
+    }
+
+    pub(super) fn is_blank(&self, row: &Row) -> bool {
+        row.get(self.is_blank)
     }
 
     /// Returns the event's rank among those of its key, or zero if that is unknown.

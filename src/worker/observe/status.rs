@@ -58,6 +58,8 @@ pub(crate) struct Status {
     pub sessions: u64,
     /// Grows with each incident that brings the next verification pass forward, and while one lasts.
     pub incidents: u64,
+    /// How often the position has passed the last event of a detached partition.
+    pub detaches: u64,
     pub refusals: BTreeMap<&'static str, u64>,
     pub recovers_automatically: bool,
     pub recoveries: RecoveryCounts,

@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::ages::AgeWriter;
 use super::connection::Connection;
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
 use crate::kafka::reading::offsets::AcknowledgedOffsets;
 use crate::state::notes::BlockedEvent;
+use crate::state::rows::ages::RowAges;
 use crate::state::undelivered::expired;
 use crate::state::undelivered::lost_topics::{self, TopicNotes};
 
@@ -43,6 +45,7 @@ pub(crate) struct NoteWriter {
     reloaded: Instant,
     notes: Arc<Mutex<SessionNotes>>,
     stored_blocked: Option<BlockedEvent>,
+    pub(super) ages: AgeWriter,
     /// When the last attempt failed, if it did.
     failed_at: Option<Instant>,
 }
@@ -53,6 +56,7 @@ impl NoteWriter {
         config: &Config,
         producer: &Producer,
         stored: TopicNotes,
+        ages: Option<RowAges>,
         notes: Arc<Mutex<SessionNotes>>,
     ) -> Self {
         let tables = Vec::from_iter(config.outboxes().cloned());
@@ -71,12 +75,13 @@ impl NoteWriter {
             reloaded: Instant::now(),
             notes,
             stored_blocked: None,
+            ages: AgeWriter::new(ages),
             failed_at: None,
         }
     }
 
-    /// Stores losses, and the offsets if a partition has none yet. Call this before the position
-    /// moves, so that every partition published to before it has a stored offset.
+    /// Stores losses, updates of older rows, and the offsets if a partition has none yet. Call this before
+    /// the position moves, so that every partition published to before it has a stored offset.
     pub(super) async fn store_urgent(&mut self, connection: &Connection) {
         self.store(connection, false).await;
     }
@@ -120,6 +125,7 @@ impl NoteWriter {
 
     async fn try_store(&mut self, connection: &Connection, is_due: bool) -> Result<()> {
         let (client, slot) = (connection.client(), &connection.slot);
+        self.ages.store(connection).await?;
         if is_due || self.offsets.is_urgent() {
             let new = self.offsets.unstored();
             let stored = lost_topics::store(client, slot, &new).await;
@@ -159,6 +165,7 @@ impl NoteWriter {
         let (client, slot) = (connection.client(), &connection.slot);
         let is_due = self.stored.elapsed() >= self.interval;
         self.try_store(connection, is_due).await?;
+        self.ages.close_if_quiet(connection).await?;
         if self.reloaded.elapsed() >= self.interval || !self.notes.lock().lost.is_empty() {
             self.reload(connection).await?;
         }

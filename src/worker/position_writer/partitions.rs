@@ -20,6 +20,8 @@ pub(super) struct SessionPartitions {
     compared: Option<Instant>,
     /// The keys of the partitions that are gone, and an LSN after all of their events.
     departed: Option<(Vec<String>, Lsn)>,
+    /// Whether one that was forgotten still exists, so that verification should compare its last rows.
+    pub has_detach: bool,
 }
 
 impl SessionPartitions {
@@ -38,8 +40,8 @@ impl SessionPartitions {
         confirmed: Lsn,
     ) -> Result<()> {
         if let Some((keys, _)) = self.departed.take_if(|(_, end)| *end <= confirmed) {
-            db.run(partitions::forget(db.client, db.slot, epoch, &keys))
-                .await?;
+            let forget = partitions::forget(db.client, db.slot, epoch, &keys);
+            self.has_detach |= db.run(forget).await?;
             tracing::info!(
                 partitions = ?keys,
                 "forgot detached or dropped partitions, of which no event is left to publish"

@@ -44,7 +44,7 @@ pub(super) struct SessionTables {
     schemas: Vec<String>,
     tables: Vec<String>,
     dropped: BTreeMap<String, Dropped>,
-    partitions: SessionPartitions,
+    pub partitions: SessionPartitions,
 }
 
 struct Dropped {

@@ -90,6 +90,11 @@ impl Counters {
         }
     }
 
+    /// Makes a verification pass due, because a detached partition is often dropped soon.
+    pub(super) fn count_detach(&self) {
+        self.status.lock().detaches += 1;
+    }
+
     /// Returns the number of events that Kafka has acknowledged in this session.
     pub(super) fn acknowledged_events(&self) -> u64 {
         self.counts.acknowledged - self.before.acknowledged

@@ -5,7 +5,7 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number. Those from 100000 to 199999 include database work, and so on in every 200000 |
+//! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number. Those from 100000 to 199999 include database work, and so on in every 200000. Those from 200000 to 299999 include silent losses |
 //! | `OUTBOX_MODEL_DATE` | a date such as 20270131, which replaces the default seeds with that day's |
 //! | `OUTBOX_MODEL_SEEDS` | a list of seeds to run instead, separated by commas |
 //! | `OUTBOX_MODEL_STEPS` | the total number of steps, in histories of 40 |
@@ -62,6 +62,12 @@ fn no_recovery_loses_an_event_after_database_work() {
     check_histories(plan::FIRST_MAINTENANCE_SEED, 160, 4);
 }
 
+#[apply(test)]
+#[before_release]
+fn no_command_deletes_the_row_of_a_silently_lost_event() {
+    check_histories(plan::FIRST_SILENT_LOSS_SEED, 160, 4);
+}
+
 /// Steps after which the stream has missed two events, although nothing says so.
 const MISS: &str = "Stop Write AdvanceUnnoticed Write";
 
@@ -78,6 +84,16 @@ fn pruning_keeps_the_missed_rows_of_a_trimmed_topic() {
         format!("WorkerPrunes / InitFromNow Write AwaitPruning Expire {MISS} AwaitPruning"),
         // Retention can explain the absence, so the rows are incomparable.
         format!("/ InitFromNow Write CatchUp {MISS} CatchUp Expire Prune"),
+    ];
+    check_plans(&plans.map(|plan| Plan::parse(&plan)), 2);
+}
+
+#[apply(test)]
+fn ordinary_changes_hide_no_loss() {
+    let plans = [
+        // Transaction markers leave gaps in the offsets, as compaction does.
+        "Compacted ExactlyOnce / InitFromNow Write CatchUp Stop Write AdvanceUnnoticed CatchUp Prune".into(),
+        format!("/ InitFromNow Write CatchUp {MISS} ChangeHeaders WriteAndUpdate CatchUp Prune"),
     ];
     check_plans(&plans.map(|plan| Plan::parse(&plan)), 2);
 }

@@ -142,9 +142,7 @@ fn the_steps_after_a_new_key_template_publish_only_the_listed_event() {
     let mut worker = env.start_streaming();
     next_pass(&mut env);
 
-    env.run_ok(&["repair"]);
-    assert_eq!(env.topic.count(), 2, "repair does not recognize the row");
-    run_all(&env, &commands_for_listed(&env, "under their new key"));
+    run_all(&env, &commands_for_listed(&env, "outbox-tailer repair"));
     let keys = BTreeSet::from_iter(env.topic.read().iter().map(|record| record.key()));
     assert!(keys.contains("order:-1"), "{keys:?}");
     assert_eq!(env.topic.count(), 3);
@@ -153,12 +151,12 @@ fn the_steps_after_a_new_key_template_publish_only_the_listed_event() {
 }
 
 #[apply(test)]
-fn the_advised_setting_clears_the_events_whose_rows_were_blanked() {
+fn the_advised_setting_clears_the_events_whose_payloads_were_overwritten() {
     let mut env = verifying();
     env.configure(set().worker(EAGER));
     env.init();
     env.start_and_deliver(2).stop();
-    env.sql_counted("UPDATE outbox_event SET payload = '{}'");
+    env.sql_counted("UPDATE outbox_event SET payload = '\"sent\"'");
     env.configure(set().worker(format!("{EAGER}\n{EVERY_SECOND}")));
     env.wait_slot_released();
     let mut worker = env.start_streaming();

@@ -344,7 +344,7 @@ fn a_grant_does_not_let_retention_explain_the_absence_of_a_young_row() {
 }
 
 #[apply(test)]
-fn without_the_topic_settings_compaction_explains_an_absence_only_if_the_key_has_a_record() {
+fn without_the_topic_settings_compaction_explains_no_absence() {
     let mut env = unjudged(calm());
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     hide_describe_configs(&mut env);
@@ -359,10 +359,12 @@ fn without_the_topic_settings_compaction_explains_an_absence_only_if_the_key_has
 
     env.insert(-1, 1);
     watermark_passed(&mut env);
-    prune(&env, &[]);
-    assert!(stored(&mut env).is_empty());
+    assert_eq!(kept_unproven(&env), json!({ "incomparable": 1 }));
     let warning = finding(&env, "run", "topic_settings_unsupported").unwrap();
-    assert!(warning.to_string().contains("busy key"), "{warning:#}");
+    assert!(
+        warning.to_string().contains("prune keeps a row"),
+        "{warning:#}"
+    );
     worker.stop();
 }
 

@@ -2,12 +2,13 @@
 //! key column, was changed.
 //!
 //! A *stray* entry has the id and key of no row. Usually the application has deleted its row, and
-//! that must not hold up `prune`. So a stray entry casts doubt only with one of two signs:
+//! that must not hold up `prune`. So a stray entry casts doubt only with one of three signs:
 //!
 //! - A row with its key has its id in another column, and is as old as the entry or as the table's
 //!   definition, whose change might have rewritten it.
 //! - The id or key column was altered or added after the entry, and a change of the definition has
 //!   rewritten rows.
+//! - The id column was altered or added after the entry, and a column was dropped, which can have had the ids.
 //!
 //! The table is read in page ranges. A join would read all entries again for each range, so the
 //! entries and the rows are matched here, by their hashes.
@@ -172,7 +173,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Returns the transaction of the newest row that shows one of the two signs.
+    /// Returns the transaction of the newest row that shows one of the signs.
     async fn newest_named_by(
         &self,
         client: &impl Query,
@@ -196,7 +197,17 @@ impl Search<'_> {
         let rewrites = Vec::from_iter(changes.iter().map(|xid| xid.xid().0.to_string()));
         let others = other_id_columns(client, self.table, event).await?;
 
-        let mut newest = None;
+        let oldest = strays.iter().map(|stray| stray.written_by).min();
+        let altered_since = |is_wanted: &dyn Fn(&str) -> bool| {
+            let altered = definition.iter().filter(|(name, _)| is_wanted(name));
+            altered
+                .map(|(_, xid)| *xid)
+                .max()
+                .filter(|xid| Some(*xid) > oldest)
+        };
+        // This is the name that a dropped column gets (`RemoveAttributeById`).
+        let has_dropped = altered_since(&|name| name.starts_with("........pg.dropped.")).is_some();
+        let mut newest = altered_since(&|name| name == event.id_name).filter(|_| has_dropped);
         for range in &self.ranges.conditions {
             let mut doubted = Vec::from_iter(newest);
             for other in &others {

@@ -1,6 +1,6 @@
 //! Which rows of one table passes have compared, and which they no longer can.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::TableConfig;
 use crate::error::Result;
 use crate::postgres::xid::FullXid;
-use crate::postgres::{Query, catalog::columns::read_columns};
+use crate::postgres::{Query, catalog::id_column::IdColumn};
 use crate::state::rows::condition::Condition;
 
 /// The limit for [`VerifiedHeap::earlier`] and [`Incomparable::ranges`].
@@ -19,6 +19,12 @@ const RANGES_MAX: usize = 16;
 pub(crate) struct VerifiedTable {
     pub oid: u32,
     id_column: Option<String>,
+    /// The `attnum` of that column, which shows that another one has taken its name.
+    #[serde(default)]
+    id_number: Option<i16>,
+    /// Whether passes have known the table with another id column, by which they can have listed events.
+    #[serde(default)]
+    pub had_other_id: bool,
     /// Whether a pass has ever seen the server count an UPDATE. A crash resets that counter.
     #[serde(default)]
     pub has_updates: bool,
@@ -37,6 +43,9 @@ pub(crate) struct VerifiedTable {
     pub heaps: Vec<VerifiedHeap>,
     #[serde(default)]
     pub incomparable: Incomparable,
+    /// The detached partitions of which no row is left to compare.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub detached: BTreeSet<u32>,
 }
 
 /// The rows that passes could no longer compare. The ranges can include others, which are kept too.
@@ -118,25 +127,20 @@ impl VerifiedTable {
                    FROM unnest($1::oid[]) t";
         let oids = Vec::from_iter(heaps.iter().map(|heap| heap.oid));
         let (has_updates, update_counter) = client.one(what, sql, &[&oids]).await?;
-        let columns = read_columns(client, table).await?;
-        let exists = |name: &&String| columns.iter().any(|column| column.name == **name);
-        let id_column = match table.member(&table.id) {
-            None => table.id.0.iter().find(exists).cloned(),
-            Some(member) => {
-                let mut names = member.column.iter().flat_map(|column| &column.0);
-                let path = |column| serde_json::json!([column, member.paths]).to_string();
-                names.find(exists).map(path)
-            }
-        };
+        let ids = IdColumn::read(client, std::slice::from_ref(table)).await?;
+        let id = ids.into_iter().flatten().next().map(|it| it.column);
         Ok(VerifiedTable {
             oid,
-            id_column,
+            id_number: id.as_ref().map(|id| id.number),
+            id_column: id.map(|id| id.name),
+            had_other_id: false,
             has_updates,
             is_update_counted: has_updates,
             update_counter,
             has_changed_xids: false,
             heaps,
             incomparable: Incomparable::default(),
+            detached: BTreeSet::new(),
         })
     }
 
@@ -206,7 +210,8 @@ impl VerifiedTable {
 
     /// Returns whether `outbox_tailer.unverified` lists the rows of both by the same id.
     pub(crate) fn has_id_of(&self, other: &Self) -> bool {
-        self.id_column == other.id_column
+        let numbers = self.id_number.zip(other.id_number);
+        self.id_column == other.id_column && numbers.is_none_or(|(a, b)| a == b)
     }
 
     /// Returns whether an UPDATE or a rewrite might have given rows new transaction ids since `recorded`.

@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 use tokio_postgres::types::Json;
 
 use super::row::PositionRow;
@@ -21,7 +20,7 @@ use crate::config::{Config, TableConfig};
 use crate::core::Step;
 use crate::core::convert::Format;
 use crate::core::quote::Command;
-use crate::core::{Diagnostic, Lsn, quote};
+use crate::core::{Diagnostic, quote};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::xid::{CYCLE, FullXid, full_xid};
@@ -29,7 +28,7 @@ use crate::state::audit::{
     AcceptedChange, AuditAction, Destinations, READ, WRITE, actions_sql, insert_selected_sql,
     last_sql, with_keys,
 };
-use crate::state::notes::NoteKind;
+use crate::state::notes::{NoteKind, hashed_name};
 
 /// A part of an `[[outbox]]` entry whose changes are recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -367,26 +366,12 @@ pub(crate) fn describe_route(table: &TableConfig) -> String {
     format!("{} goes to {}", quote::text(&entry), quote::text(&topic))
 }
 
-/// Notes that a worker which holds the slot starts at `from` with the configured routes and formats.
-/// `row` is the position row as the previous worker has left it.
+/// Notes that a worker which holds the slot starts with the configured routes and formats. Earlier
+/// workers have published only rows below transaction `published_before`.
 pub(crate) async fn note_start(
     client: &impl Query,
     config: &Config,
-    row: &PositionRow,
-    from: Lsn,
-) -> Result<()> {
-    match write_notes(client, config, row, from).await {
-        // insufficient_privilege: streaming needs no access to the watermarks.
-        Err(e) if e.sqlstate() == Some("42501") => Ok(()),
-        written => written,
-    }
-}
-
-async fn write_notes(
-    client: &impl Query,
-    config: &Config,
-    row: &PositionRow,
-    from: Lsn,
+    published_before: FullXid,
 ) -> Result<()> {
     let slot = &config.postgres.slot;
     let recorded = Destinations::read(client, slot).await?;
@@ -407,10 +392,7 @@ async fn write_notes(
     let notes = NoteKind::Route.read(client, slot).await?;
     let new = Vec::from_iter(begun.iter().filter(|name| !notes.contains_key(*name)));
     if !new.is_empty() {
-        // With exactly-once delivery, the previous worker can have published beyond the position row.
-        let written_by = row.written_by.as_deref().filter(|_| from <= row.confirmed);
-        let before = widen_or_next(client, written_by).await?;
-        let value = format!("{before} {}", widen_or_next(client, None).await?);
+        let value = format!("{published_before} {}", widen_or_next(client, None).await?);
         let new = Vec::from_iter(new.into_iter().map(|name| (name, &value)));
         NoteKind::Route.write(client, slot, new).await?;
     }
@@ -435,10 +417,8 @@ fn parse_note(note: &str) -> Option<(i64, i64)> {
     before.parse().ok().zip(next.parse().ok())
 }
 
-/// Returns a hash, because a note must fit into an index entry, and its name cannot contain a slash.
 fn note_name(entry: &str, value: &str) -> String {
-    let hash = Sha256::digest(format!("{entry}\0{value}"));
-    String::from_iter(hash[..16].iter().map(|byte| format!("{byte:02x}")))
+    hashed_name(&format!("{entry}\0{value}"))
 }
 
 /// Widens a 32-bit transaction id. Without one, returns an id above those of all ended transactions.

@@ -43,12 +43,20 @@ pub(crate) async fn describe(client: &Client, slot: &str, epoch: i64, keys: &[&s
 }
 
 /// Records that the position has passed all events of the partitions with these keys, unless the
-/// epoch has changed. A detached partition keeps its entry until it is dropped.
-pub(crate) async fn forget(client: &Client, slot: &str, epoch: i64, keys: &[String]) -> Result<()> {
+/// epoch has changed. A detached partition keeps its entry until it is dropped. Returns whether one of these has.
+pub(crate) async fn forget(
+    client: &Client,
+    slot: &str,
+    epoch: i64,
+    keys: &[String],
+) -> Result<bool> {
     let sql = "UPDATE outbox_tailer.position SET descriptor = jsonb_set(descriptor, '{leaves}', (
                  SELECT coalesce(jsonb_object_agg(key, CASE WHEN is_former THEN value || '{\"is_former\": true}' ELSE value END), '{}')
                  FROM jsonb_each(descriptor->'leaves'), LATERAL (SELECT key = ANY ($3) OR value ? 'is_former') l (is_former)
                  WHERE NOT is_former OR EXISTS (SELECT FROM pg_class c WHERE c.oid = substring(key FROM '[0-9]+$')::oid)))
-               WHERE slot = $1 AND epoch = $2";
-    client.write(RECORD, sql, &[&slot, &epoch, &keys]).await
+               WHERE slot = $1 AND epoch = $2 RETURNING descriptor->'leaves' ?| $3";
+    let has_entry = client
+        .optional(RECORD, sql, &[&slot, &epoch, &keys])
+        .await?;
+    Ok(has_entry == Some(true))
 }

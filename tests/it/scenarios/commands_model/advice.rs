@@ -81,6 +81,8 @@ impl History<'_> {
             // No step may hide an alarm without a cause, or an earlier step that has not worked.
             let may_give_up = match problem.name.as_str() {
                 "lost_topic" => true,
+                // `repair` refuses a compacted topic.
+                "unverified" if has_missed && self.schema.has(Trait::Compacted) => is_late,
                 "unverified" if has_cause || has_missed => has_cause && is_late,
                 "parked" => false,
                 // `status` has no step for rows that predate the stream, but pruning keeps them.

@@ -51,6 +51,14 @@ impl History<'_> {
                 events.push(self.insert(&mut client, Step { choice, ..step })?);
             }
             Action::WriteOversized => events.push(self.insert(&mut client, ordinary)?),
+            Action::WriteAndUpdate => {
+                let serial = events[0].serial;
+                let update = |to: &str, from: &str| {
+                    format!("UPDATE {table} SET payload = '{to}' WHERE payload = '{from}';")
+                };
+                let serial = serial.to_string();
+                client.batch_execute(&(update("0", &serial) + &update(&serial, "0")))?;
+            }
             Action::WriteAndDelete => {
                 let serial = events[0].serial;
                 client.batch_execute(&format!("DELETE FROM {table} WHERE payload = '{serial}'"))?;

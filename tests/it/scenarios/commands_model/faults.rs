@@ -20,14 +20,20 @@ impl History<'_> {
     }
 
     /// Advances the position row together with the slot, which no worker can notice.
-    pub fn advance_unnoticed(&mut self) {
+    pub fn advance_unnoticed(&mut self) -> Verdict {
+        if self.position().is_none() || !self.has_slot() {
+            return Ok(());
+        }
         self.advance_slot();
         let sql = "UPDATE outbox_tailer.position SET confirmed_lsn = confirmed_flush_lsn
                    FROM pg_replication_slots WHERE slot = slot_name AND slot = current_database()";
         self.client.batch_execute(sql).unwrap();
-        self.change(Event::is_due, |e| {
+        // The killed worker can have published some of them.
+        self.read_topics(true)?;
+        self.change(Event::is_in_gap, |e| {
             (e.promise, e.is_ordered) = (Promise::Missed, false);
         });
+        Ok(())
     }
 
     /// Applies an SQL function to the slot, after which it has none of the events so far.

@@ -81,6 +81,9 @@ pub struct History<'a> {
     pub streamed: BTreeSet<usize>,
     pub has_pollers: bool,
     pub is_cut_over: bool,
+    has_header: bool,
+    /// The actions of the steps so far.
+    pub taken: BTreeSet<Action>,
     /// The faults have stopped, so every command is expected to end.
     pub is_settling: bool,
     /// The offsets of the events that the worker streams after this LSN are stored.
@@ -157,6 +160,8 @@ impl<'a> History<'a> {
             streamed: BTreeSet::new(),
             has_pollers: schema.has(Trait::Pollers),
             is_cut_over: false,
+            has_header: false,
+            taken: BTreeSet::new(),
             is_settling: false,
             offsets_since: 0,
             caught_up: 0,
@@ -196,11 +201,13 @@ impl<'a> History<'a> {
             self.finish_command()?;
         }
         self.log(&step.to_string());
+        self.taken.insert(step.action);
         self.excuse_superseded();
         let mut written = Ok(());
         let topic = step.table % self.topics.len();
         match step.action {
-            Write | WriteOversized | WriteAndDelete | WriteDraft | RecreateKey | Begin | Bypass => {
+            Write | WriteOversized | WriteAndDelete | WriteAndUpdate | WriteDraft | RecreateKey
+            | Begin | Bypass => {
                 written = self.write(step);
             }
             Update | Delete | DeleteOversized | Promote | Demote | Truncate | Rewrite
@@ -218,7 +225,12 @@ impl<'a> History<'a> {
             Stop | Kill => _ = self.stop_worker(step.action),
             DropSlot => self.drop_slot(),
             AdvanceSlot => self.advance_slot(),
-            AdvanceUnnoticed => self.advance_unnoticed(),
+            AdvanceUnnoticed => self.advance_unnoticed()?,
+            ChangeHeaders => {
+                self.has_header = !self.has_header;
+                self.config = self.config_with(&self.configured);
+                self.restart_worker();
+            }
             Crash => self.crash(),
             RecreateTopic | TruncateTopic => self.lose_records(step.action, topic)?,
             Expire => self.expire(topic)?,
@@ -339,13 +351,17 @@ impl<'a> History<'a> {
     /// Writes the configuration file for these tables, and returns its path.
     pub fn config_with(&self, tables: &BTreeSet<usize>) -> PathBuf {
         let name = String::from_iter(tables.iter().map(usize::to_string));
-        let path = self.folder.join(name + ".toml");
+        let (suffix, headers) = match self.has_header {
+            true => ("-header.toml", "{ name = 'kind', column = 'kind' }"),
+            false => (".toml", ""),
+        };
+        let path = self.folder.join(name + suffix);
         if !path.exists() {
             let servers = [&*self.server.url(&self.name), &self.brokers];
             std::fs::write(
                 &path,
                 self.schema
-                    .config(&self.name, servers, &self.folder, tables),
+                    .config(&self.name, servers, &self.folder, tables, headers),
             )
             .unwrap();
         }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::history::{History, PATIENCE};
 use super::ledger::{Backup, Event, Promise, Record, Row, Verdict, Violation};
-use super::plan::Action::*;
+use super::plan::Action::{self, *};
 use super::plan::{Mode, Step};
 use super::schema::Trait;
 use super::topics::LIMIT_BYTES;
@@ -207,10 +207,7 @@ impl History<'_> {
             Verify => "verify".to_owned(),
             Seal => "handover --seal".to_owned(),
             Unseal => "handover --accept".to_owned(),
-            Release => {
-                named = self.serials(|e| e.is_promoted() || e.promise == Promise::Missed);
-                "unverified --release".to_owned()
-            }
+            Release => "unverified --release".to_owned(),
             Prune => format!(
                 "prune --json --retention 0s --pause-ms 0 {}",
                 option("--batch-rows 1")
@@ -256,6 +253,12 @@ impl History<'_> {
             output = self.run_again(&mut command);
         }
         while let Some(option) = self.answer(&command, &output) {
+            if !self.has_cause_to_ask(&option) {
+                return Err(Violation {
+                    rule: "a command has asked for a decision without cause",
+                    detail: output.stderr,
+                });
+            }
             command.line += &format!(" {option}");
             output = self.run_again(&mut command);
         }
@@ -316,6 +319,53 @@ impl History<'_> {
         }
     }
 
+    /// Returns whether the history has given a command a reason to ask for `option`.
+    fn has_cause_to_ask(&self, option: &str) -> bool {
+        const REMOVE_ROWS: [Action; 8] = [
+            WriteAndDelete,
+            Delete,
+            DeleteOversized,
+            Truncate,
+            RemovePartition,
+            ReplaceTable,
+            // A rewrite cannot be told from a TRUNCATE if the table is empty.
+            Rewrite,
+            RewriteBeside,
+        ];
+        let has = |wanted| self.schema.has(wanted);
+        match option {
+            "--allow-rollback" => has(Trait::Compacted),
+            "--accept-differences" => has(Trait::Pollers),
+            "--accept-deleted-rows" => REMOVE_ROWS.iter().any(|it| self.taken.contains(it)),
+            // A record proves nothing if its id can be another event's, and its absence if it can be gone.
+            _ => {
+                let can_reuse_ids = has(Trait::Sequences) || has(Trait::Revisions);
+                can_reuse_ids || has(Trait::Compacted) || self.may_raise_alarm
+            }
+        }
+    }
+
+    /// Gives up the events that a release has printed. `--incomparable` prints only a count, and gives up
+    /// only events whose absence their topic can explain. A killed release can have printed nothing.
+    fn note_release(&mut self, command: &Command, output: &CommandOutput) {
+        let released = self.serials(|e| {
+            if command.line.contains("--incomparable") {
+                return self.topics[e.topic].explains_absence() || e.record == Record::Expired;
+            }
+            let (table, key, id) = e.name();
+            let name = format!("event {id} of public.t{table}, key {key}");
+            command.was_killed || output.stdout.contains(&name)
+        });
+        for event in (self.events.iter_mut()).filter(|e| released.contains(&e.serial)) {
+            if event.is_promoted() || event.promise == Promise::Missed {
+                event.promise = Promise::GivenUp;
+            }
+            if event.is_lost() && !command.was_killed || event.record == Record::Unnoticed {
+                event.record = Record::Forgotten;
+            }
+        }
+    }
+
     /// Notes the losses that the operator has accepted, and the duplicates and the order that the
     /// manual allows after the command.
     fn note_excuses(&mut self, command: &Command, output: &CommandOutput) {
@@ -337,17 +387,7 @@ impl History<'_> {
                 let lsn = self.lsn();
                 self.offsets_since = lsn;
             }
-            Release if may_have_effect => {
-                let is_printed = |e: &Event| {
-                    let (table, key, id) = e.name();
-                    let name = format!("event {id} of public.t{table}, key {key}");
-                    output.stdout.contains(&name)
-                };
-                self.change(
-                    |e| e.record == Record::Unnoticed || e.is_lost() && is_printed(e),
-                    forget,
-                );
-            }
+            Release if may_have_effect => self.note_release(command, output),
             // A table that is added again is published again, and so is one that the publication
             // already included. A rerun can repeat rows too.
             InitPublish => {

@@ -12,6 +12,8 @@ use Action::*;
 
 /// Seeds alternate in blocks of this size between histories without and with [`Trait::Maintenance`].
 pub const FIRST_MAINTENANCE_SEED: u64 = 100_000;
+/// In every million seeds, the block that begins here has [`Trait::SilentLosses`].
+pub const FIRST_SILENT_LOSS_SEED: u64 = 2 * FIRST_MAINTENANCE_SEED;
 
 /// What a step does. The order matters: see [`Action::overlaps`] and [`Action::is_command`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +24,8 @@ pub enum Action {
     WriteOversized,
     /// Inserts and deletes an event in one transaction.
     WriteAndDelete,
+    /// Inserts an event, and updates its payload in the same transaction.
+    WriteAndUpdate,
     /// Commits a row that the row filter leaves out.
     WriteDraft,
     /// Commits the first event of a key that is created again. The key's earlier rows remain.
@@ -61,8 +65,10 @@ pub enum Action {
     Poll,
     DropSlot,
     AdvanceSlot,
-    /// Advances the position row together with the slot. Only written plans have this step.
+    /// Advances the position row together with the slot.
     AdvanceUnnoticed,
+    /// Adds a header to the configuration or removes it, and restarts the worker.
+    ChangeHeaders,
     /// Restarts PostgreSQL without a checkpoint.
     Crash,
     RecreateTopic,
@@ -246,6 +252,18 @@ impl Guess {
                 (DropSlot, when(self.is_caught_up, 30)),
             ]);
         }
+        if schema.has(Trait::SilentLosses) {
+            let is_behind = matches!(self.last, Some(Write | WriteAndUpdate)) && !self.has_worker;
+            weights.extend([
+                (AdvanceUnnoticed, when(flows && !poison && is_behind, 200)),
+                (WriteAndUpdate, 20),
+                (Update, 10),
+                (ChangeHeaders, when(stream, 10)),
+                (Stop, when(self.has_worker && self.is_caught_up, 30)),
+                (Expire, when(self.is_caught_up, 15)),
+                (Release, when(flows && self.drawn.contains(&AdvanceUnnoticed), 5)),
+            ]);
+        }
         weights
     }
 
@@ -280,7 +298,7 @@ impl Guess {
             }
             Begin | Commit | Rollback => self.has_transaction = action == Begin,
             Start | CatchUp | Backfill | BackfillNotStreamed | Repair => self.has_worker = true,
-            Stop | Kill | InitRemove => self.has_worker = false,
+            Stop | Kill | InitRemove | AdvanceUnnoticed => self.has_worker = false,
             DropSlot | AdvanceSlot => (self.gap, self.has_worker) = (Some(action), false),
             ReplaceTable => (self.gap, self.has_worker) = (Some(DropSlot), false),
             RecreateTopic => (self.has_lost_topic, self.is_limit_raised) = (true, false),
@@ -394,7 +412,12 @@ pub struct Plan {
 impl Plan {
     pub fn draw(seed: u64, length: usize) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let schema = Schema::draw(&mut rng, seed / FIRST_MAINTENANCE_SEED % 2 == 1);
+        let theme = match seed / FIRST_MAINTENANCE_SEED % 10 {
+            1 | 3 | 5 | 7 | 9 => Some(Trait::Maintenance),
+            2 => Some(Trait::SilentLosses),
+            _ => None,
+        };
+        let schema = Schema::draw(&mut rng, theme);
         let mut guess = Guess::default();
         // Each history favours some actions, which makes their combinations likely.
         let factors = guess

@@ -35,6 +35,8 @@ pub enum Trait {
     ContinuousVerification,
     /// The steps include the database work that accompanies a lost slot.
     Maintenance,
+    /// The stream misses events without a sign, amid ordinary changes that must not hide that.
+    SilentLosses,
     /// The topics are compacted, and the version or a numeric id orders the events of a key.
     Compacted,
     BuiltinSender,
@@ -63,8 +65,9 @@ pub const TRAITS: &[&[(Trait, u32)]] = &[
 ];
 
 /// The traits that [`Schema::draw`] adds to those.
-pub const FURTHER_TRAITS: [Trait; 4] = [
+pub const FURTHER_TRAITS: [Trait; 5] = [
     Trait::Maintenance,
+    Trait::SilentLosses,
     Trait::Compacted,
     Trait::Versions,
     Trait::BuiltinSender,
@@ -76,13 +79,16 @@ pub const TABLES: [usize; 2] = [0, 1];
 pub struct Schema(pub BTreeSet<Trait>);
 
 impl Schema {
-    pub fn draw(rng: &mut Rng, has_maintenance: bool) -> Self {
+    pub fn draw(rng: &mut Rng, theme: Option<Trait>) -> Self {
         let draw = |group: &&[(Trait, u32)]| pick(group.iter().copied(), rng.u32(..100));
         let mut traits = BTreeSet::from_iter(TRAITS.iter().filter_map(draw));
-        traits.extend(has_maintenance.then_some(Trait::Maintenance));
+        traits.extend(theme);
         // With a generator of their own, these choices do not change the steps of the other histories.
         let mut rng = rng.clone().fork();
-        if rng.u32(..100) < 25 {
+        let has_losses = theme == Some(Trait::SilentLosses);
+        // The ledger cannot tell whether a missed row was the stream's if it is a draft or the pollers'.
+        traits.retain(|it| !(has_losses && matches!(it, Trait::RowFilter | Trait::Pollers)));
+        if rng.u32(..100) < if has_losses { 50 } else { 25 } {
             traits.insert(Trait::Compacted);
             if rng.u32(..100) < 35 {
                 traits.retain(|it| !matches!(it, Trait::Sequences | Trait::Revisions));
@@ -167,6 +173,7 @@ impl Schema {
         [url, brokers]: [&str; 2],
         folder: &Path,
         tables: &BTreeSet<usize>,
+        headers: &str,
     ) -> String {
         let text_if = |wanted, text| if self.has(wanted) { text } else { "" };
         let row_filter = self.has(Trait::RowFilter);
@@ -222,7 +229,7 @@ impl Schema {
                  topic = '{name}-{topic}'
                  id = 'id'
                  key = 'key'
-                 headers = []
+                 headers = [{headers}]
                  order = '{order}'
                  other_rows = {row_filter}
                  {on_poison}\n"

@@ -26,7 +26,7 @@ impl History<'_> {
         let config = self.folder.join("second.toml");
         let servers = [&*self.server.url(&self.name), &self.brokers];
         let schema = self.schema.of_second_slot();
-        let text = schema.config(&name, servers, &self.folder, &[0].into());
+        let text = schema.config(&name, servers, &self.folder, &[0].into(), "");
         std::fs::write(&config, text).unwrap();
         let topic = FollowedTopic::create(&self.brokers, &format!("{name}-0"), RAISED_LIMIT_BYTES);
         succeed(&config, &["init"]);

@@ -109,7 +109,10 @@ impl History<'_> {
         if kept.contains("release those with its configuration") {
             self.release_in_second_slot();
         }
-        if kept.contains(RELEASE) && (self.may_raise_alarm || self.schema.has(Trait::Pollers)) {
+        let may_be_compacted =
+            self.schema.has(Trait::Compacted) && self.taken.contains(&AdvanceUnnoticed);
+        let has_cause = self.may_raise_alarm || may_be_compacted || self.schema.has(Trait::Pollers);
+        if kept.contains(RELEASE) && has_cause {
             self.start_command(Step::plain(Release), Some(RELEASE))?;
         }
         Ok(())

@@ -1,0 +1,288 @@
+//! The settings with which workers have built each table's records, and when those last changed.
+//!
+//! A release often adds a header. The records before it then differ from those that a comparison builds,
+//! although nothing is lost. Only the worker that holds the slot knows which settings are in use: a command
+//! can have another file, and two workers differ during a rollout. So each session stores a
+//! [note](crate::state::notes) of them. The topic and the key are in [`super::position::destinations`]
+//! instead, because `init` must accept their changes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::position::PositionRow;
+use crate::config::{Config, TableConfig};
+use crate::core::outbox_config::{Header, OnPoison};
+use crate::core::outbox_event::ColumnName;
+use crate::core::quote;
+use crate::error::{Error, Result};
+use crate::postgres::Query;
+use crate::postgres::catalog::id_column::{IdColumn, PresentIdColumn};
+use crate::postgres::xid::FullXid;
+use crate::state::chronology::Chronology;
+use crate::state::notes::{NoteKind, hashed_name};
+
+/// How one part of a table's settings relates to those that workers have used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Change {
+    #[default]
+    None,
+    /// The rows below this transaction can have been published with other settings.
+    Before(FullXid),
+    /// The last worker had other settings.
+    Unused,
+}
+
+impl Change {
+    /// Returns the transaction of [`Change::Before`].
+    pub(crate) fn before(self) -> Option<FullXid> {
+        match self {
+            Change::Before(xid) => Some(xid),
+            Change::None | Change::Unused => None,
+        }
+    }
+
+    /// Works like [`Change::before`], but no row was published with unused settings.
+    pub(crate) fn before_or_all(self) -> Option<FullXid> {
+        self.before()
+            .or((self == Change::Unused).then_some(FullXid::MAX))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct MappingChanges {
+    pub id: Change,
+    pub value: Change,
+    pub headers: Change,
+    pub dead_letter_topic: Change,
+}
+
+/// The settings of one part, and the transaction below which rows can have had others.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Used<T> {
+    settings: T,
+    before: Option<FullXid>,
+}
+
+impl<T> Used<T> {
+    fn new(settings: T) -> Self {
+        let before = None;
+        Used { settings, before }
+    }
+
+    fn change(&self, differs: bool) -> Change {
+        match differs {
+            true => Change::Unused,
+            false => self.before.map_or(Change::None, Change::Before),
+        }
+    }
+}
+
+/// The note of one table.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Mapping {
+    /// The server to which the transaction ids apply.
+    system_identifier: String,
+    id: Used<IdColumn>,
+    /// The hashes of the settings.
+    value: Used<String>,
+    headers: Used<String>,
+    dead_letter_topic: Used<Option<String>>,
+}
+
+impl Mapping {
+    fn of(table: &TableConfig, id: IdColumn, row: &PositionRow) -> Self {
+        let [value, headers] = settings(table).map(|text| Used::new(hashed_name(&text)));
+        Mapping {
+            system_identifier: row.system_identifier.clone(),
+            id: Used::new(id),
+            value,
+            headers,
+            dead_letter_topic: Used::new(match &table.on_poison {
+                OnPoison::DeadLetter(topic) => Some(topic.clone()),
+                OnPoison::Stop | OnPoison::ParkKey => None,
+            }),
+        }
+    }
+
+    /// Compares the present settings with those that are `noted`. `migrated_by` is the last transaction
+    /// that can have replaced the id column.
+    fn changes(&self, noted: &Mapping, migrated_by: FullXid) -> MappingChanges {
+        let (id, earlier_id) = (&self.id.settings, &noted.id.settings);
+        let is_replaced = id.replaces(earlier_id);
+        MappingChanges {
+            id: match is_replaced && id.name == earlier_id.name {
+                // The worker follows a migration without a restart.
+                true => Change::Before(migrated_by + 1),
+                false => noted.id.change(is_replaced),
+            },
+            value: (noted.value).change(self.value.settings != noted.value.settings),
+            headers: (noted.headers).change(self.headers.settings != noted.headers.settings),
+            dead_letter_topic: (noted.dead_letter_topic)
+                .change(self.dead_letter_topic.settings != noted.dead_letter_topic.settings),
+        }
+    }
+}
+
+/// Describes the settings of a record's value, and those of its headers. If a release describes equal
+/// settings otherwise, the upgrade counts as a change.
+fn settings(table: &TableConfig) -> [String; 2] {
+    let members = |fields: &[Header], payload: Option<&ColumnName>| {
+        let columns = fields.iter().filter_map(Header::column).chain(payload);
+        Vec::from_iter(columns.filter_map(|column| table.member(column)))
+    };
+    let payload = (
+        &table.payload,
+        table.payload_form,
+        table.payload_schema.is_some(),
+        &table.payload_record,
+        table.tombstones,
+        members(&table.envelope, Some(&table.payload)),
+    );
+    let envelope = (
+        &table.envelope,
+        table.omits_null_fields,
+        &table.envelope_payload,
+        &table.embedded_json,
+        &table.envelope_schema,
+    );
+    let envelope = Some(envelope).filter(|_| !table.envelope.is_empty());
+    let headers = (&table.headers, members(&table.headers, None));
+    [format!("{payload:?} {envelope:?}"), format!("{headers:?}")]
+}
+
+/// The changes of the configured tables.
+#[derive(Default)]
+pub(crate) struct Mappings {
+    /// The present settings and their changes, by the name of the table.
+    tables: BTreeMap<String, (Mapping, MappingChanges)>,
+    /// The stored notes.
+    notes: BTreeMap<String, String>,
+}
+
+impl Mappings {
+    pub(crate) async fn read(
+        client: &impl Query,
+        config: &Config,
+        row: &PositionRow,
+    ) -> Result<Self> {
+        let notes = NoteKind::Mapping
+            .read(client, &config.postgres.slot)
+            .await?;
+        let ids = IdColumn::read(client, &config.tables).await?;
+        let mut tables = BTreeMap::new();
+        for (table, id) in config.tables.iter().zip(ids) {
+            let Some(id) = id else { continue };
+            let present = Mapping::of(table, id.column.clone(), row);
+            let noted = notes.get(&hashed_name(&table.name()));
+            let noted = noted.and_then(|note| serde_json::from_str::<Mapping>(note).ok());
+            let changes = match noted.filter(|it| it.system_identifier == row.system_identifier) {
+                Some(noted) => present.changes(&noted, migrated_by(client, &id, &noted).await?),
+                None => MappingChanges::default(),
+            };
+            tables.insert(table.name(), (present, changes));
+        }
+        Ok(Mappings { tables, notes })
+    }
+
+    pub(crate) fn changes(&self, table: &TableConfig) -> MappingChanges {
+        let found = self.tables.get(&table.name());
+        found.map(|(_, changes)| *changes).unwrap_or_default()
+    }
+
+    /// Fails if the last worker has built other records. A pass would report each of them.
+    pub(crate) fn require_used(&self) -> Result<()> {
+        for (table, (_, changes)) in &self.tables {
+            if [changes.id, changes.value, changes.headers].contains(&Change::Unused) {
+                let table = quote::text(table);
+                let problem = format!("the worker has other settings for the records of {table}");
+                return Err(Error::transient(problem)
+                    .because("the id, the payload, the envelope or the headers differ")
+                    .with_hint(
+                        "use the worker's configuration, or restart the worker with this one",
+                    ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the settings of a worker that has taken the slot. Earlier workers have published only rows
+    /// below transaction `published_before`.
+    pub(crate) async fn store(
+        self,
+        client: &impl Query,
+        slot: &str,
+        published_before: FullXid,
+    ) -> Result<()> {
+        let before = |change: Change| match change {
+            Change::Unused => Some(published_before),
+            _ => change.before(),
+        };
+        let (mut outdated, mut new) = (self.notes, Vec::new());
+        for (table, (mut mapping, changes)) in self.tables {
+            mapping.id.before = before(changes.id);
+            mapping.value.before = before(changes.value);
+            mapping.headers.before = before(changes.headers);
+            mapping.dead_letter_topic.before = before(changes.dead_letter_topic);
+            let (name, note) = (hashed_name(&table), json!(mapping).to_string());
+            if outdated.remove(&name).as_ref() != Some(&note) {
+                new.push((name, note));
+            }
+        }
+        NoteKind::Mapping.write(client, slot, new).await?;
+        let outdated = Vec::from_iter(outdated.keys().map(String::as_str));
+        NoteKind::Mapping.delete(client, slot, &outdated).await
+    }
+}
+
+/// Returns the last transaction that can have put the `present` column in the place of the `noted` one.
+async fn migrated_by(
+    client: &impl Query,
+    present: &PresentIdColumn,
+    noted: &Mapping,
+) -> Result<FullXid> {
+    if !present.column.replaces(&noted.id.settings) {
+        return Ok(FullXid::ZERO);
+    }
+    let chronology = Chronology::read(client).await?;
+    // Another table gets its name after it has been filled.
+    let is_another_table = present.column.table != noted.id.settings.table;
+    let renamed_by = is_another_table.then(|| chronology.of_catalog_row(present.table_xmin));
+    let altered_by = chronology.of_catalog_row(present.column_xmin);
+    Ok(altered_by.max(renamed_by.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::catalog::id_column::IdKind;
+
+    const NOTE: &str = r#"{"system_identifier":"7","dead_letter_topic":{"before":null,"settings":null},
+        "id":{"before":null,"settings":{"table":1,"name":"id","is_member":false,"number":1,"kind":"number"}},
+        "value":{"before":null,"settings":"a"},"headers":{"before":20,"settings":"b"}}"#;
+
+    #[test]
+    fn only_a_migration_or_a_worker_dates_a_change() {
+        let noted: Mapping = serde_json::from_str(NOTE).unwrap();
+        let changes = |change: fn(&mut Mapping)| {
+            let mut present = noted.clone();
+            change(&mut present);
+            let MappingChanges {
+                id, value, headers, ..
+            } = present.changes(&noted, FullXid(30));
+            [id, value, headers]
+        };
+        let (none, earlier) = (Change::None, Change::Before(FullXid(20)));
+        assert_eq!(changes(|_| {}), [none, none, earlier]);
+        assert_eq!(
+            changes(|it| it.headers.settings.clear()),
+            [none, none, Change::Unused]
+        );
+        let migrated = changes(|it| it.id.settings.kind = IdKind::Uuid);
+        assert_eq!(migrated[0], Change::Before(FullXid(31)));
+        let configured =
+            changes(|it| (it.id.settings.name, it.id.settings.number) = ("new".into(), 2));
+        assert_eq!(configured[0], Change::Unused);
+    }
+}

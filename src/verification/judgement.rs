@@ -1,0 +1,371 @@
+//! Decides what happens to a row: whether it may be deleted, is kept, or is reported.
+//!
+//! The comparison with Kafka gives an [`Answer`], and [`judge`] combines it with the row's standing
+//! and the topic's policy. Passes store the result, `verify` prints it, and `repair` acts on it.
+//! `prune` calls [`judge`] for each standing, and turns the results into SQL.
+
+use strum::VariantArray as _;
+
+use super::records::CLOCK_MARGIN_MS;
+use super::verdict::Verdict;
+use crate::kafka::admin::topics::Retention;
+use crate::state::rows::pruning::KeepReason;
+use crate::state::rows::standing::Standing;
+
+/// What Kafka shows about one row, with the reason under the name that users see.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// Kafka has the event's record or its dead letter.
+    There(Verdict),
+    /// A record has the event's key and id, but another value, other headers or another partition.
+    Differs(Verdict),
+    /// Kafka provably has no record: it is missing, or a newer record of its key has replaced it.
+    Absent(Verdict),
+    CannotTell(Verdict),
+}
+
+/// How far the stream has come with a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Progress {
+    NotSetUp,
+    Pending,
+    Confirmed,
+}
+
+/// What the database shows about one row.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RowFacts {
+    /// The standing that the row has once the stream has confirmed it.
+    pub standing: Standing,
+    pub progress: Progress,
+    /// The longest time that can have passed since the event was published.
+    pub age_ms: i64,
+    /// Whether the row can be older than the previous pass: it is in the backlog, or was updated or rewritten.
+    pub can_be_old: bool,
+    /// Whether another publisher had the outbox when the row was written.
+    pub precedes_takeover: bool,
+    /// Whether a partition or a row filter casts doubt on whether the stream has included the row.
+    pub might_be_unstreamed: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Policy {
+    /// The cleanup settings of the row's topic, or `None` if they are unknown.
+    pub topic: Option<Retention>,
+    /// Whether `prune.compare_values` is off.
+    pub ignores_values: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fate {
+    /// The row may be deleted when it is old enough.
+    Delete,
+    /// The row is kept without an alarm.
+    Keep(KeepReason),
+    /// The row is kept, and its event is listed for an operator.
+    Report,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Judgement {
+    pub verdict: Verdict,
+    pub fate: Fate,
+    /// Whether a record in Kafka counts as the event's.
+    pub has_proof: bool,
+}
+
+pub(crate) fn judge(answer: Answer, row: RowFacts, policy: Policy) -> Judgement {
+    use Answer::{Absent, CannotTell, Differs, There};
+    use Verdict::*;
+
+    let by_standing = kept_for(row.standing).map_or(Fate::Delete, Fate::Keep);
+    let incomparable = Fate::Keep(KeepReason::Incomparable);
+    let alarm = match row.precedes_takeover {
+        true => incomparable,
+        false => Fate::Report,
+    };
+    let without_proof = |verdict, fate| Judgement {
+        verdict,
+        fate,
+        has_proof: false,
+    };
+    let with_proof = |verdict| Judgement {
+        has_proof: true,
+        ..without_proof(verdict, by_standing)
+    };
+    match row.explanation(answer) {
+        None => {}
+        Some(verdict @ (Pending | NotSetUp)) => {
+            return without_proof(verdict, Fate::Keep(KeepReason::AwaitingVerification));
+        }
+        Some(Disputed) => return without_proof(Disputed, alarm),
+        Some(verdict) => return without_proof(verdict, by_standing),
+    }
+    let is_compacted = policy.topic.is_some_and(|topic| topic.is_compacted);
+    let max_age_ms = policy.topic.and_then(|topic| topic.max_age_ms);
+    let has_expired = max_age_ms.is_some_and(|limit| row.age_ms > limit - CLOCK_MARGIN_MS);
+    let (There(reason) | Differs(reason) | Absent(reason) | CannotTell(reason)) = answer;
+    let fate = match answer {
+        There(_) => return with_proof(reason),
+        Differs(_) if policy.ignores_values && reason != DifferentPartition => {
+            return with_proof(reason);
+        }
+        Absent(Compaction) | CannotTell(Compaction) if row.might_be_unstreamed => alarm,
+        Absent(Compaction) if is_compacted => by_standing,
+        Absent(Compaction) | Differs(EarlierFormat) => incomparable,
+        CannotTell(Retention) if row.can_be_old || has_expired => incomparable,
+        CannotTell(Unpublishable) => Fate::Report,
+        CannotTell(Retention | OpenTransaction | UnknownSchema) | Differs(_) | Absent(_) => alarm,
+        CannotTell(_) => incomparable,
+    };
+    without_proof(reason, fate)
+}
+
+/// Returns the reason to keep a row with this standing, whatever Kafka has.
+fn kept_for(standing: Standing) -> Option<KeepReason> {
+    match standing {
+        Standing::Acknowledged | Standing::Polled | Standing::DeadLetter => None,
+        Standing::Parked => Some(KeepReason::Parked),
+        Standing::Skipped | Standing::PartialDeadLetter => Some(KeepReason::Skipped),
+        Standing::NotStreamed => Some(KeepReason::NotStreamed),
+        Standing::Disputed => Some(KeepReason::RepeatedId),
+        Standing::Pollers | Standing::Bypassed | Standing::Unproven => {
+            Some(KeepReason::Undelivered)
+        }
+    }
+}
+
+impl RowFacts {
+    /// Describes a new row that the stream has passed.
+    pub(crate) fn confirmed(standing: Standing) -> Self {
+        RowFacts {
+            standing,
+            progress: Progress::Confirmed,
+            age_ms: 0,
+            can_be_old: false,
+            precedes_takeover: false,
+            might_be_unstreamed: false,
+        }
+    }
+
+    /// Returns whether nothing in the database would explain the absence of the row's record.
+    pub(super) fn needs_record(self) -> bool {
+        self.standing != Standing::DeadLetter
+            && (self.explanation(Answer::CannotTell(Verdict::Unpublishable))).is_none()
+    }
+
+    /// Returns why the database expects no record, unless `answer` has found an exact copy anyway.
+    fn explanation(self, answer: Answer) -> Option<Verdict> {
+        use Verdict::*;
+        match (answer, self.progress, Verdict::from(self.standing)) {
+            (Answer::There(Present | UnknownOrder), ..) => None,
+            (Answer::Absent(_), Progress::NotSetUp, _) => Some(NotSetUp),
+            (Answer::CannotTell(Retention | Compaction), Progress::NotSetUp, _) => Some(NotSetUp),
+            (_, Progress::Pending, Missing | Disputed) => Some(Pending),
+            (_, Progress::NotSetUp, _) | (_, _, Missing) => None,
+            // Its dead letter is searched for instead.
+            _ if self.standing == Standing::DeadLetter => None,
+            (_, _, verdict) => Some(verdict),
+        }
+    }
+}
+
+impl Judgement {
+    /// Returns whether a wider search of the topic could still let the row be deleted.
+    pub(super) fn lacks_proof(self) -> bool {
+        use KeepReason::{AwaitingVerification, Incomparable};
+        matches!(
+            self.fate,
+            Fate::Report | Fate::Keep(Incomparable | AwaitingVerification)
+        )
+    }
+
+    /// Returns whether an event that is listed for an operator can be taken off the list. A change of
+    /// the configuration or of a type must not hide the fault for which it was listed.
+    pub(super) fn clears_entry(self) -> bool {
+        self.has_proof && !self.verdict.precedes_change()
+    }
+
+    /// Returns the form in which sorted entries store a judgement.
+    pub(super) fn to_stored(self) -> u32 {
+        let (fate, reason) = match self.fate {
+            Fate::Delete => (0, 0),
+            Fate::Keep(reason) => (1, reason as u8),
+            Fate::Report => (2, 0),
+        };
+        u32::from_be_bytes([self.verdict as u8, fate, reason, self.has_proof.into()])
+    }
+
+    pub(super) fn from_stored(stored: u32) -> Self {
+        let [verdict, fate, reason, has_proof] = stored.to_be_bytes().map(usize::from);
+        let fates = [
+            Fate::Delete,
+            Fate::Keep(KeepReason::VARIANTS[reason]),
+            Fate::Report,
+        ];
+        Judgement {
+            verdict: Verdict::VARIANTS[verdict],
+            fate: fates[fate],
+            has_proof: has_proof == 1,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Answer::*;
+    use super::Fate::*;
+    use super::*;
+    use crate::verification::verdict::Verdict as V;
+
+    const HOUR: i64 = 3_600_000;
+    const INCOMPARABLE: Fate = Keep(KeepReason::Incomparable);
+
+    fn new_row() -> RowFacts {
+        RowFacts::confirmed(Standing::Acknowledged)
+    }
+
+    fn topic(is_compacted: bool) -> Policy {
+        Policy {
+            topic: Some(Retention {
+                is_compacted,
+                max_age_ms: Some(HOUR),
+                ..Retention::default()
+            }),
+            ignores_values: false,
+        }
+    }
+
+    #[test]
+    fn each_answer_has_its_fate() {
+        for (answer, fate) in [
+            (There(V::Present), Delete),
+            (There(V::HeadersChanged), Delete),
+            (There(V::Blanked), Delete),
+            (Differs(V::DifferentValue), Report),
+            (Differs(V::RowUpdated), Report),
+            (Differs(V::EarlierFormat), INCOMPARABLE),
+            (Absent(V::Missing), Report),
+            (Absent(V::Compaction), Delete),
+            (CannotTell(V::Compaction), INCOMPARABLE),
+            (CannotTell(V::EarlierTopic), INCOMPARABLE),
+            (CannotTell(V::Blanked), INCOMPARABLE),
+            (CannotTell(V::Retention), Report),
+            (CannotTell(V::UnknownSchema), Report),
+        ] {
+            let judgement = judge(answer, new_row(), topic(true));
+            assert_eq!(judgement.fate, fate, "{answer:?}");
+            assert_eq!(Judgement::from_stored(judgement.to_stored()), judgement);
+        }
+    }
+
+    #[test]
+    fn a_newer_record_is_proof_only_in_a_compacted_topic_that_has_streamed_the_row() {
+        let fate = |row, policy| judge(Absent(V::Compaction), row, policy).fate;
+        assert_eq!(fate(new_row(), Policy::default()), INCOMPARABLE);
+        let attached = RowFacts {
+            might_be_unstreamed: true,
+            ..new_row()
+        };
+        assert_eq!(fate(attached, topic(true)), Report);
+    }
+
+    #[test]
+    fn retention_raises_no_alarm_if_the_row_is_old_or_was_published_long_ago() {
+        let fate = |row, policy| judge(CannotTell(V::Retention), row, policy).fate;
+        let stopped = RowFacts {
+            age_ms: HOUR,
+            ..new_row()
+        };
+        assert_eq!(fate(stopped, topic(false)), INCOMPARABLE);
+        assert_eq!(fate(stopped, Policy::default()), Report);
+        let updated = RowFacts {
+            can_be_old: true,
+            ..new_row()
+        };
+        assert_eq!(fate(updated, Policy::default()), INCOMPARABLE);
+    }
+
+    #[test]
+    fn without_comparing_values_a_record_must_still_be_in_its_partition() {
+        let by_id = Policy {
+            ignores_values: true,
+            ..Policy::default()
+        };
+        let fate = |answer| judge(answer, new_row(), by_id).fate;
+        assert_eq!(fate(Differs(V::DifferentValue)), Delete);
+        assert_eq!(fate(Differs(V::DifferentPartition)), Report);
+        assert_eq!(fate(Absent(V::Missing)), Report);
+    }
+
+    #[test]
+    fn a_dead_letter_is_proof_only_if_it_was_found() {
+        let row = RowFacts::confirmed(Standing::DeadLetter);
+        let fate = |answer| judge(answer, row, Policy::default()).fate;
+        assert_eq!(fate(There(V::DeadLetter)), Delete);
+        assert_eq!(fate(Absent(V::MissingDeadLetter)), Report);
+        assert_eq!(fate(CannotTell(V::DeadLetter)), INCOMPARABLE);
+    }
+
+    #[test]
+    fn the_standing_explains_an_absence_and_keeps_the_row_of_a_record() {
+        let of = |answer, standing, progress| {
+            let row = RowFacts {
+                progress,
+                ..RowFacts::confirmed(standing)
+            };
+            let Judgement { verdict, fate, .. } = judge(answer, row, Policy::default());
+            (verdict, fate)
+        };
+        let (absent, parked) = (Absent(V::Missing), Keep(KeepReason::Parked));
+        let waits = Keep(KeepReason::AwaitingVerification);
+        for (answer, standing, progress, expected) in [
+            (
+                absent,
+                Standing::Parked,
+                Progress::Pending,
+                (V::Parked, parked),
+            ),
+            (
+                There(V::Present),
+                Standing::Parked,
+                Progress::Confirmed,
+                (V::Present, parked),
+            ),
+            (
+                absent,
+                Standing::Polled,
+                Progress::Confirmed,
+                (V::Pollers, Delete),
+            ),
+            (
+                absent,
+                Standing::Disputed,
+                Progress::Confirmed,
+                (V::Disputed, Report),
+            ),
+            (
+                absent,
+                Standing::Disputed,
+                Progress::Pending,
+                (V::Pending, waits),
+            ),
+            (
+                absent,
+                Standing::Acknowledged,
+                Progress::NotSetUp,
+                (V::NotSetUp, waits),
+            ),
+        ] {
+            assert_eq!(of(answer, standing, progress), expected);
+        }
+    }
+
+    #[test]
+    fn no_change_clears_a_listed_event() {
+        let clears = |reason| judge(There(reason), new_row(), topic(false)).clears_entry();
+        assert!(clears(V::Present) && clears(V::Blanked));
+        assert!(!clears(V::HeadersChanged) && !clears(V::TypeChanged));
+        assert!(!judge(Absent(V::Compaction), new_row(), topic(true)).clears_entry());
+    }
+}
