@@ -189,23 +189,24 @@ impl Search<'_, '_> {
             && transaction
                 .one(READ_TABLE, &is_counted, &[&stored.oid])
                 .await?;
-        let mut any_value = any_value(self.rows, stored, &self.predates_takeover);
-        // An id that names only one event also identifies a row whose payload was changed afterwards.
-        if is_counted
-            && !self.has_lost_proof
-            && blanked::has_lasting_ids(transaction, config, &config.tables[table]).await?
-        {
-            any_value = match config.prune.compare_values {
-                true => format!("({any_value} OR {})", blanked::is_blank(event)),
-                false => "true".to_owned(),
-            };
-        }
         let id_change = self.mappings.changes(&config.tables[table]).id;
         let renumbered_before = id_change.before_or_all().filter(|_| is_checked);
         let [is_passed, is_rewritten, is_updated] = match is_checked {
             true => may_be_published(self.rows, stored, &self.rewritten, is_counted),
             false => ["false"; 3].map(String::from),
         };
+        let mut any_value = any_value(self.rows, stored, &self.predates_takeover);
+        // An id that names only one event also identifies a row whose payload was changed afterwards.
+        if is_checked
+            && !self.has_lost_proof
+            && blanked::has_lasting_ids(transaction, config, &config.tables[table]).await?
+        {
+            let is_excused = match config.prune.compare_values {
+                true => blanked::is_blank(event),
+                false => "true".to_owned(),
+            };
+            any_value = format!("({any_value} OR {is_updated} AND {is_excused})");
+        }
         let (labels, found) = (&mut self.rows.labels[table], &mut self.found);
         let sql = format!(
             "SELECT {}, {}, {is_sealed}, {any_value}, {is_passed}, {is_rewritten}, {is_updated}, {} FROM {} WHERE {condition}",

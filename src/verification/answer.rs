@@ -37,25 +37,27 @@ pub(super) fn without_record(row: &RowEntry, log: &TopicLog) -> Answer {
 
 /// Returns the answer for a row whose topic, key and id `record` has, although it is no copy.
 pub(super) fn with_other_record(row: &RowEntry, record: &RecordEntry, log: &TopicLog) -> Answer {
-    let (built, found) = (row.fingerprint, record.fingerprint);
-    let (has_value, has_headers) = (built.value == found.value, built.headers == found.headers);
+    let (built, read) = (row.fingerprint, record.fingerprint);
+    let (has_value, has_headers) = (built.value == read.value, built.headers == read.headers);
     // A change excuses only the part of the record that it has changed.
     let fits_value = has_value || row.has(RowFlag::ValueRetyped);
     let fits_headers =
         has_headers || row.has(RowFlag::HeadersRetyped) || row.has(RowFlag::KeyRetyped);
+    let mut earlier = row.earlier_partitions(log.partitions.len());
+    let is_in_place = row.may_have_record_at(record) || earlier.any(|it| it == record.partition);
+    let found = |reason| match is_in_place {
+        true => There(reason),
+        false => Differs(Verdict::DifferentPartition),
+    };
     if log.partition(row.partition).has_open_transaction {
         CannotTell(Verdict::OpenTransaction)
     } else if record.key_match == RecordEntry::UNCERTAIN_KEY {
         CannotTell(Verdict::UnknownSchema)
     } else if has_value && has_headers {
-        let mut earlier = row.earlier_partitions(log.partitions.len());
-        match earlier.any(|partition| partition == record.partition) {
-            true => There(Verdict::PartitionCountChanged),
-            false => Differs(Verdict::DifferentPartition),
-        }
+        found(Verdict::PartitionCountChanged)
     } else if row.has(RowFlag::Blanked) && !has_value {
         match record.precedes_fork == 0 || row.has(RowFlag::HasRandomId) {
-            true => There(Verdict::Blanked),
+            true => found(Verdict::Blanked),
             false => CannotTell(Verdict::Blanked),
         }
     } else if row.has(RowFlag::AvroValue) && record.schema_id == RecordEntry::UNKNOWN_SCHEMA {
@@ -64,9 +66,9 @@ pub(super) fn with_other_record(row: &RowEntry, record: &RecordEntry, log: &Topi
         // The record has arrived since, and is that of another event with this key and id.
         Absent(Verdict::Missing)
     } else if fits_value && fits_headers {
-        There(Verdict::TypeChanged)
+        found(Verdict::TypeChanged)
     } else if fits_value && row.has(RowFlag::EarlierHeaders) {
-        There(Verdict::HeadersChanged)
+        found(Verdict::HeadersChanged)
     } else if has_value && row.has(RowFlag::EarlierFormat)
         || !has_value && row.has(RowFlag::EarlierValue)
     {
@@ -123,6 +125,23 @@ mod tests {
         assert_eq!(
             answer([ValueRetyped], 1, 1),
             Differs(Verdict::DifferentValue)
+        );
+    }
+
+    #[test]
+    fn no_change_of_the_headers_excuses_another_partition() {
+        let row = RowEntry {
+            flags: EarlierHeaders.when(true) | HasKey.when(true),
+            ..RowEntry::zeroed()
+        };
+        let mut record = RecordEntry {
+            partition: 1,
+            ..RecordEntry::zeroed()
+        };
+        record.fingerprint.headers = 1;
+        assert_eq!(
+            with_other_record(&row, &record, &TopicLog::default()),
+            Differs(Verdict::DifferentPartition)
         );
     }
 

@@ -21,7 +21,7 @@ use crate::output::note;
 use crate::postgres::time::now_ms;
 
 /// The answer for a dead letter that was not searched for, or might have left its topic.
-pub(super) const UNKNOWN: Answer = Answer::CannotTell(Verdict::DeadLetter);
+pub(super) const UNKNOWN: Answer = Answer::CannotTell(Verdict::UnseenDeadLetter);
 
 /// A row whose event has a dead letter.
 pub(super) struct WantedLetter {

@@ -304,7 +304,7 @@ mod tests {
         let fate = |answer| judge(answer, row, Policy::default()).fate;
         assert_eq!(fate(There(V::DeadLetter)), Delete);
         assert_eq!(fate(Absent(V::MissingDeadLetter)), Report);
-        assert_eq!(fate(CannotTell(V::DeadLetter)), INCOMPARABLE);
+        assert_eq!(fate(CannotTell(V::UnseenDeadLetter)), INCOMPARABLE);
     }
 
     #[test]

@@ -207,13 +207,18 @@ fn match_avro_values(
     Ok(())
 }
 
+impl RowEntry {
+    /// Returns whether `record` is in the row's partition. A record without a key may be in any.
+    pub(super) fn may_have_record_at(&self, record: &RecordEntry) -> bool {
+        record.partition == self.partition
+            || !self.has(RowFlag::HasKey)
+            || record.is_moved_from(self.partition)
+    }
+}
+
 impl Comparable<RecordEntry> for RowEntry {
     fn is_copy(&self, record: &RecordEntry) -> bool {
-        // A record without a key may be in any partition.
-        record.fingerprint == self.fingerprint
-            && (record.partition == self.partition
-                || !self.has(RowFlag::HasKey)
-                || record.is_moved_from(self.partition))
+        record.fingerprint == self.fingerprint && self.may_have_record_at(record)
     }
 
     fn is_twin(&self, other: &Self) -> bool {

@@ -19,6 +19,7 @@ pub(crate) enum Verdict {
     OutOfOrder,
     Retention,
     Compaction,
+    UnseenDeadLetter,
     RowUpdated,
     UnknownOrder,
     OpenTransaction,
@@ -127,6 +128,10 @@ impl Verdict {
             Verdict::Compaction => {
                 cannot_tell("compaction", "compaction might have removed the record")
             }
+            Verdict::UnseenDeadLetter => cannot_tell(
+                "dead_letter",
+                "the worker has sent a dead letter instead of the event, but that might have expired, or its topic cannot be read",
+            ),
             Verdict::RowUpdated => cannot_tell(
                 "row_updated",
                 "the record differs, but the row might have been updated since",

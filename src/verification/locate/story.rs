@@ -271,7 +271,7 @@ impl Story {
         writeln!(f, "{committed}\n  {label}: {description}")?;
         let include = match event.verdict {
             Some(Verdict::Skipped) => Some(("after all", "--include-skipped")),
-            Some(Verdict::DeadLetter) => {
+            Some(Verdict::DeadLetter | Verdict::UnseenDeadLetter) => {
                 Some(("once the cause is fixed", "--include-dead-letters"))
             }
             _ => None,

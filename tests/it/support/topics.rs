@@ -58,10 +58,14 @@ pub fn recreate(env: &mut TestEnv, partitions: i32) {
 
 /// Deletes the topic's records as retention would, except for the last `left` of each partition.
 pub fn delete_records(env: &TestEnv, left: i64) {
+    delete_records_of(&env.topic, env, left);
+}
+
+pub fn delete_records_of(topic: &Topic, env: &TestEnv, left: i64) {
     let mut offsets = TopicPartitionList::new();
-    for (partition, end) in (0..).zip(env.topic.end_offsets()) {
+    for (partition, end) in (0..).zip(topic.end_offsets()) {
         offsets
-            .add_partition_offset(&env.topic.name, partition, Offset::Offset(end - left))
+            .add_partition_offset(&topic.name, partition, Offset::Offset(end - left))
             .unwrap();
     }
     let admin: AdminClient<DefaultClientContext> = ClientConfig::new()

@@ -64,6 +64,7 @@ fn blanked_rows_with_records_are_pruned_and_not_recovered() {
         env.init();
         deliver(&mut env, 1);
         env.sql_counted("UPDATE outbox_event SET payload = '{}'");
+        env.sql("SELECT pg_stat_reset()"); // as a crash does
         drop_slot(&mut env);
         env.insert(2, 1);
         env.run_ok(&["recover", "--wait", "100"]);

@@ -10,7 +10,7 @@ use crate::support::pruning::{
 use crate::support::recovery::drop_slot;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-use crate::support::topics::{delete, delete_records};
+use crate::support::topics::{delete_records, delete_records_of};
 use crate::support::unpublishable::{configure_on_poison, insert_large, small_limit};
 use crate::support::verification::{
     miss_event, miss_pending_events, named, next_pass, unverified_ids, verify,
@@ -59,11 +59,10 @@ fn the_row_of_a_dead_letter_is_deleted_only_if_its_topic_has_it() {
     let lost = insert_large(&mut env);
     watermark_passed(&mut env);
     worker.stop();
-    delete(&letters);
-    Topic::create(&env.brokers, &name, 1, &[]).end_offsets();
+    delete_records_of(&letters, &env, 0);
     let report = verify(&env, &[], 3);
     assert_eq!(named(&report), [format!("missing dead_letter {lost}")]);
-    assert_eq!(env.run(&["prune", "--retention", "0s"]).code, Some(3));
+    prune_leaving_unproven(&env, &[]);
     assert_eq!(Vec::from_iter(stored(&mut env)), [lost]);
 }
 

@@ -199,7 +199,7 @@ impl UpdateFacts {
             return Some(why);
         }
         if self.stream == Stream::BacklogWithoutUpdates {
-            let why = "the replication slot has events from a time when its publication did not include updates";
+            let why = "the replication slot can have events from a time when its publication did not include updates";
             let handback = Step::with(
                 "during a cutover, return those events to the pollers with",
                 Command::tailer("handback"),
