@@ -13,7 +13,7 @@
 //! Matching gives each row an [`Answer`](judgement::Answer), from which [`judgement`] decides what happens to it.
 //!
 //! [`verify`] compares a selection with its whole topics, [`pass`] the rows that no pass has
-//! compared, [`listed`] the unverified ones, and [`locate`] one event or one key.
+//! compared, [`unlisting`] the unverified ones, and [`locate`] one event or one key.
 
 pub(crate) mod advice;
 mod answer;
@@ -21,11 +21,12 @@ mod avro_keys;
 mod compaction;
 pub(crate) mod cost;
 mod dead_letters;
+mod detached;
 mod fingerprint;
 mod history;
 mod identity_filter;
 pub(crate) mod judgement;
-pub(crate) mod listed;
+mod listed;
 pub(crate) mod locate;
 mod matching;
 mod names;
@@ -36,6 +37,7 @@ mod rows;
 pub(crate) mod schedule;
 mod sorter;
 pub(crate) mod summary;
+pub(crate) mod unlisting;
 pub(crate) mod verdict;
 
 use std::collections::BTreeMap;
@@ -56,12 +58,12 @@ use crate::outbox::selection::Selection;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, CouldNot};
 use avro_keys::AvroKeyMatcher;
+use detached::DetachedPartition;
 use fingerprint::RecordHasher;
 use history::StreamHistory;
 use identity_filter::IdentityFilter;
 use judgement::Judgement;
 use matching::Matcher;
-use pass::DetachedPartition;
 use records::{RecordReader, RecordScope, RecordSpan};
 use rows::{PassFacts, RowCondition, RowScan, ScannedRows};
 use sorter::Sorter;

@@ -59,19 +59,10 @@ impl Advice {
                 "Kafka has lost dead letters, whose events repair does not publish".to_owned(),
                 steps_for_dead_letters(&ids),
             ),
-            Obstacle::WithoutRows => (
+            Obstacle::WithoutRows { has_partitions } => (
                 "no row has the id and the key of a listed event, so repair cannot clear it"
                     .to_owned(),
-                vec![
-                    Step::with(
-                        "if its partition was detached, attach that again, and then run",
-                        Command::tailer("repair"),
-                    )
-                    .giving_up("puts the event behind newer ones"),
-                    Step::new(
-                        "if consumers need an event whose row is gone, let the application send its key's current state",
-                    ),
-                ],
+                steps_without_rows(has_partitions),
             ),
         };
         Advice {
@@ -171,6 +162,18 @@ fn repair_step() -> Step {
     Step::run(Command::tailer("repair")).followed_by(
         " to publish the missing events again, behind newer ones, unless their records expired before the topic's retention was raised",
     ).lossy()
+}
+
+fn steps_without_rows(has_partitions: bool) -> Vec<Step> {
+    let attach = Step::with(
+        "if its partition was detached, attach that again, and then run",
+        Command::tailer("repair"),
+    );
+    let attach = has_partitions.then(|| attach.giving_up("puts the event behind newer ones"));
+    let resend = Step::new(
+        "if consumers need an event whose row is gone, let the application send its key's current state",
+    );
+    attach.into_iter().chain([resend]).collect()
 }
 
 /// Returns the steps that publish these events, whose `ids` are grouped by table, and then clear them.

@@ -44,7 +44,10 @@ pub(super) fn with_other_record(row: &RowEntry, record: &RecordEntry, log: &Topi
     let fits_headers =
         has_headers || row.has(RowFlag::HeadersRetyped) || row.has(RowFlag::KeyRetyped);
     let mut earlier = row.earlier_partitions(log.partitions.len());
-    let is_in_place = row.may_have_record_at(record) || earlier.any(|it| it == record.partition);
+    // A key that had other bytes then had another partition too.
+    let had_other_key = row.has(RowFlag::KeyRetyped) && !(has_value && has_headers);
+    let is_in_place =
+        row.may_have_record_at(record) || had_other_key || earlier.any(|it| it == record.partition);
     let found = |reason| match is_in_place {
         true => There(reason),
         false => Differs(Verdict::DifferentPartition),

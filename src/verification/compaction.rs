@@ -6,29 +6,16 @@
 
 use bytemuck::{Pod, Zeroable};
 
-use super::fingerprint::RecordEntry;
+use super::fingerprint::{RecordEntry, RecordKey};
 use super::history::StreamHistory;
-use super::judgement::Answer;
-use super::records::{CLOCK_MARGIN_MS, TopicLog};
+use super::judgement::{Answer, CLOCK_MARGIN_MS};
+use super::records::TopicLog;
 use super::row_entry::{RowEntry, RowFlag};
 use super::sorter::SmallSorter;
 use super::verdict::Verdict;
 use crate::error::Result;
 
-/// The key of a record in a topic that might be compacted. Entries sort by that key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
-#[repr(C)]
-pub(super) struct RecordKey(u64);
-
-impl RecordKey {
-    /// `is_recent`: the record follows the offset that the previous pass has stored. That replaces the
-    /// last bit of the hash.
-    pub(super) fn new(hash: u64, is_recent: bool) -> Self {
-        RecordKey(hash & !1 | u64::from(is_recent))
-    }
-}
-
-/// A row of such a topic.
+/// A row of a topic that might be compacted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 #[repr(C)]
 struct KeyRow {

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use rdkafka::message::{BorrowedMessage, Message as _};
 
-use super::judgement::Answer;
+use super::judgement::{Answer, CLOCK_MARGIN_MS};
 use super::names::NameRef;
-use super::records::CLOCK_MARGIN_MS;
 use super::verdict::Verdict;
 use crate::config::KafkaConfig;
 use crate::core::dead_letter;

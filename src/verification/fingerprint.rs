@@ -214,6 +214,19 @@ impl Hasher for BufferedHasher<'_> {
     }
 }
 
+/// The key of a record in a topic that might be compacted. Entries sort by that key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+#[repr(C)]
+pub(super) struct RecordKey(pub u64);
+
+impl RecordKey {
+    /// `is_recent`: the record follows the offset that the previous pass has stored. That replaces the
+    /// last bit of the hash.
+    pub(super) fn new(hash: u64, is_recent: bool) -> Self {
+        RecordKey(hash & !1 | u64::from(is_recent))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;

@@ -6,11 +6,13 @@
 
 use strum::VariantArray as _;
 
-use super::records::CLOCK_MARGIN_MS;
 use super::verdict::Verdict;
 use crate::kafka::admin::topics::Retention;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::standing::Standing;
+
+/// The allowance for differences between the clocks of the brokers, the database and this host.
+pub(super) const CLOCK_MARGIN_MS: i64 = 60_000;
 
 /// What Kafka shows about one row, with the reason under the name that users see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

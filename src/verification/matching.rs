@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use bytemuck::{Pod, Zeroable};
 
 use super::answer;
-use super::compaction::{CompactionSearch, RecordKey};
+use super::compaction::CompactionSearch;
 use super::dead_letters;
-use super::fingerprint::{RecordEntry, RecordHasher};
+use super::fingerprint::{RecordEntry, RecordHasher, RecordKey};
 use super::history::StreamHistory;
 use super::judgement::{Answer, Judgement, Policy, judge};
 use super::names::{EventNames, NameRef};

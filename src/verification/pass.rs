@@ -17,7 +17,6 @@
 
 mod backlog;
 mod comparison;
-mod detached;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
@@ -26,7 +25,7 @@ use rdkafka::Offset;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
-use super::records::CLOCK_MARGIN_MS;
+use super::judgement::CLOCK_MARGIN_MS;
 use super::rows::too_many;
 use crate::config::Config;
 use crate::core::Lsn;
@@ -49,7 +48,6 @@ use crate::state::undelivered::lost_topics;
 pub(crate) use backlog::STEP_ROWS;
 pub(crate) use comparison::PassReport;
 use comparison::{Pass, PassTable};
-pub(super) use detached::DetachedPartition;
 
 /// The command `prune` abandons its pass after this long. Its next run continues the backlog.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -11,9 +11,9 @@ use rdkafka::Offset;
 use rdkafka::message::{BorrowedMessage, Message as _};
 
 use super::avro_keys::AvroKeyMatcher;
-use super::compaction::RecordKey;
-use super::fingerprint::{RecordEntry, RecordHasher};
+use super::fingerprint::{RecordEntry, RecordHasher, RecordKey};
 use super::identity_filter::IdentityFilter;
+use super::judgement::CLOCK_MARGIN_MS;
 use super::row_entry::RowFlag;
 use super::rows::ScannedRows;
 use super::sorter::{SmallSorter, Sorter};
@@ -40,9 +40,6 @@ const PAUSE_EVERY: u64 = 256;
 /// Looking back adds this many times the new records of a partition, and at least `LOOK_BACK_MIN`.
 const LOOK_BACK_FACTOR: i64 = 2;
 const LOOK_BACK_MIN: i64 = 1_000;
-
-/// The allowance for differences between the clocks of the brokers, the database and this host.
-pub(super) const CLOCK_MARGIN_MS: i64 = 60_000;
 
 /// Sees every record that is read.
 type RecordObserver = Box<dyn FnMut(&BorrowedMessage<'_>) -> Result<()> + Send>;

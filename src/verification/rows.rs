@@ -12,12 +12,12 @@ use tokio_postgres::{Client, Transaction};
 
 use super::avro_keys::{AvroKeyRows, KeyVersions};
 use super::dead_letters::WantedLetter;
+use super::detached::DetachedPartition;
 use super::fingerprint::RecordHasher;
 use super::history::StreamHistory;
 use super::history::retyped::Alterations;
 use super::identity_filter::IdentityFilter;
 use super::names::{EventNames, ScannedTable};
-use super::pass::DetachedPartition;
 use super::row_entry::{RowEntry, RowFlag};
 use super::sorter::{SmallSorter, Sorter};
 use crate::config::{Config, TableConfig, qualified};

@@ -108,7 +108,8 @@ pub(super) async fn start(
         &carry.startup.observed_server().system,
     );
     let (position, timeline) = (start.from, system.timeline);
-    let ages = in_time(note_start(&sql.client, config, &row, position, epoch)).await?;
+    // The steps since `found` was read can have written the position row.
+    let ages = in_time(note_start(&sql.client, config, &found, position, epoch)).await?;
     relay.driver.router.schemas = carry.schemas.lock().clone();
     // A topic may reject every record. Each attempt would then duplicate a window of other events.
     relay.driver.waits_for_first_records = carry.delivery_failed;

@@ -15,7 +15,7 @@ use crate::output::{outln, print};
 use crate::republish::backfill::rollback::{self, Destination};
 use crate::republish::backfill::{args::BackfillArgs, plan::topics};
 use crate::state::undelivered::not_streamed;
-use crate::verification::listed::unlist_present;
+use crate::verification::unlisting::unlist_present;
 use crate::verification::verdict::{Verdict, VerdictClass};
 use crate::verification::{self, advice, summary::ComparedEvent};
 

@@ -35,7 +35,7 @@ pub(super) enum Obstacle {
     /// All missing events are dead letters. These are the ids of the first ones, by table.
     LostDeadLetters(BTreeMap<String, Vec<String>>),
     /// No row has the id and the key of a listed event.
-    WithoutRows,
+    WithoutRows { has_partitions: bool },
 }
 
 /// The events that are to be published.
@@ -169,11 +169,14 @@ impl Stream {
 
         let mut may_have_rows = count == 0 || count > events.len() as u64;
         let entries = ListedEvents::read(client, config, &list.name).await?;
+        let mut has_partitions = false;
         for (table, oid, listed) in by_table {
+            let sql = "SELECT relkind = 'p' FROM pg_class WHERE oid = $1";
+            has_partitions |= client.one::<bool>(READ_TABLE, sql, &[&oid]).await?;
             let stored = StoredTable::describe(client, table, oid).await?;
             may_have_rows |= has_row(client, &stored, &listed, entries.is_rekeyed(oid)).await?;
         }
-        Ok((!may_have_rows).then_some(Obstacle::WithoutRows))
+        Ok((!may_have_rows).then_some(Obstacle::WithoutRows { has_partitions }))
     }
 }
 

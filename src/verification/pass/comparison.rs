@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::Client;
 
 use super::backlog::{BacklogStep, RowCounts, STEP_ROWS};
-use super::detached::DetachedPartition;
 use crate::config::Config;
 use crate::core::{Lsn, quote};
 use crate::error::{Error, ErrorKind, Result};
@@ -23,6 +22,7 @@ use crate::outbox::topic::Offsets;
 use crate::postgres::time::now_ms;
 use crate::postgres::xid::FullXid;
 use crate::state::audit::Destinations;
+use crate::state::chronology::Chronology;
 use crate::state::milestones;
 use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
@@ -32,11 +32,13 @@ use crate::state::rows::watermark;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::lost_topics;
 use crate::state::undelivered::unverified::{self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent};
-use crate::verification::judgement::{Fate, Judgement};
+use crate::verification::detached::DetachedPartition;
+use crate::verification::judgement::{CLOCK_MARGIN_MS, Fate, Judgement};
 use crate::verification::listed::ListedEvents;
-use crate::verification::records::{CLOCK_MARGIN_MS, RecordScope, RecordSpan};
+use crate::verification::records::{RecordScope, RecordSpan};
 use crate::verification::rows::{OldRows, PassFacts, RowCondition, too_many};
 use crate::verification::summary::{ComparedEvent, Summary};
+use crate::verification::unlisting::clear;
 use crate::verification::verdict::Verdict;
 use crate::verification::{Scope, TRANSACTION_WAIT, compare};
 
@@ -103,7 +105,8 @@ enum Occasion<'a> {
     /// They are in the backlog. Those up to this transaction were another publisher's.
     Backlog(Option<FullXid>),
     /// Their partition has left its table.
-    Detached(&'a DetachedPartition),
+    /// The flag says that no pass has run before, so that they can have any age.
+    Detached(&'a DetachedPartition, bool),
 }
 
 /// The records that one comparison reads.
@@ -150,8 +153,7 @@ impl Pass<'_> {
             let rows = |table: &StoredTable| list.rows(Recheck::Repairable, table);
             for search in searches {
                 let scope = self.scope(&rows, &search, Occasion::Listed);
-                list.clear(client, compare(self.config, scope).await?)
-                    .await?;
+                clear(&list, client, compare(self.config, scope).await?).await?;
             }
             self.recheck_rerouted().await?;
         }
@@ -330,7 +332,13 @@ impl Pass<'_> {
         previous: &VerificationCursor,
     ) -> Result<()> {
         let Pass { config, client, .. } = *self;
-        let (since, until) = (previous.verified_before, self.cursor.verified_before);
+        let (mut since, until) = (previous.verified_before, self.cursor.verified_before);
+        let is_first = since == FullXid::ZERO;
+        if is_first {
+            let chronology = Chronology::read(client).await?;
+            let set_up = milestones::set_up(client, &chronology, &config.postgres.slot).await?;
+            since = set_up.unwrap_or(until);
+        }
         for (at, table) in config.tables.iter().enumerate() {
             let verified = &self.tables[at].verified;
             let recorded = previous.tables.iter().find(|it| it.oid == verified.oid);
@@ -368,7 +376,8 @@ impl Pass<'_> {
             {
                 let rows = partition.uncompared_rows(recorded, since, until);
                 if rows != Condition::FALSE {
-                    self.compare_partition(&partition, &rows).await?;
+                    let occasion = Occasion::Detached(&partition, is_first);
+                    self.compare_partition(&partition, &rows, occasion).await?;
                 }
                 finished.extend(partition.is_finished_before(until).then_some(partition.oid));
             }
@@ -382,8 +391,8 @@ impl Pass<'_> {
         &mut self,
         partition: &DetachedPartition,
         rows: &Condition,
+        occasion: Occasion<'_>,
     ) -> Result<()> {
-        let occasion = Occasion::Detached(partition);
         let rows = |table: &StoredTable| without_polled(table, rows.to_string());
         let compared = match partition.is_readable {
             true => self.search_backwards(&rows, occasion).await,
@@ -422,7 +431,7 @@ impl Pass<'_> {
                     entries.push(entry);
                 }
                 // `prune` does not delete these rows.
-                (_, Occasion::Detached(_)) => {}
+                (_, Occasion::Detached(..)) => {}
                 // The cursor has passed such a row already, so only its entry keeps it.
                 (Fate::Keep(KeepReason::Incomparable), Occasion::Due) => {
                     self.report.incomparable_events += 1;
@@ -572,7 +581,7 @@ impl Pass<'_> {
         let facts = |table: &PassTable| PassFacts {
             old_rows: match occasion {
                 Occasion::New if table.has_original_xids => OldRows::None,
-                Occasion::New | Occasion::Detached(_) => OldRows::Changed,
+                Occasion::New | Occasion::Detached(_, false) => OldRows::Changed,
                 _ => OldRows::All,
             },
             might_be_unstreamed: table.might_be_unstreamed,
@@ -590,7 +599,7 @@ impl Pass<'_> {
             condition: Some(rows),
             reads_whole_keys: matches!(search, Search::WholeKeys),
             detached: match occasion {
-                Occasion::Detached(partition) => Some(partition),
+                Occasion::Detached(partition, _) => Some(partition),
                 _ => None,
             },
             facts: (self.tables.iter())

@@ -483,10 +483,10 @@ impl TestEnv {
         let ended = self.run_retrying_timeouts(&[&["--log", "error"], arguments].concat());
         assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
         // Creating a slot waits for older transactions, and prints a note if that is slow.
-        let errors = ended
-            .stderr
-            .lines()
-            .filter(|line| !line.starts_with("waiting for older transactions"));
+        // So does a recovery whose phase takes a second.
+        let progress = ["waiting for older transactions", "recovery: phase"];
+        let lines = ended.stderr.lines();
+        let errors = lines.filter(|line| !progress.iter().any(|it| line.starts_with(it)));
         assert_eq!(errors.count(), 1, "{arguments:?}: {}", ended.stderr);
         for text in says {
             assert!(

@@ -182,27 +182,24 @@ fn an_event_that_was_sought_in_the_wrong_topic_clears_once_it_is_found() {
 }
 
 #[apply(test)]
-fn the_advised_command_clears_the_events_of_a_corrected_configuration() {
+fn the_advised_command_clears_the_events_of_corrected_rows() {
     let mut env = calm();
     env.init();
     env.start_and_deliver(2).stop();
     configure(&mut env, EVERY_SECOND);
     env.run_ok(&["init"]);
-    env.configure(set().outbox(format!(
-        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nheaders = [{{ name = 'wrong', column = 'event_type' }}]\n",
-        env.topic.name
-    )));
+    env.sql_counted("UPDATE outbox_event SET payload = jsonb_build_array(payload)");
     let mut worker = env.start_streaming();
     assert_eq!(
         next_pass(&mut env)["unverified_events"],
-        json!({ "different": 2 })
+        json!({ "cannot_tell": 2 })
     );
     let advice = env.status()["problems"].to_string();
     let (before_release, _) = advice.split_once("--release").unwrap();
     assert!(before_release.contains("outbox-tailer repair"), "{advice}");
     worker.stop();
 
-    env.configure(set().outbox(""));
+    env.sql("UPDATE outbox_event SET payload = payload->0");
     assert!(env.run_ok(&["unverified"]).stdout.contains("to clear"));
     env.run_ok(&["repair"]);
     assert!(unverified_ids(&env).is_empty());
@@ -322,17 +319,19 @@ fn a_known_loss_outlasts_another_id_column_and_a_dropped_slot() {
 
     for id in ["long_id", "event_id"] {
         identify_by(&mut env, id, EVERY_SECOND);
+        let mut worker = env.start_streaming();
+        next_pass(&mut env);
+        worker.stop();
         prune_leaving_unproven(&env, &[]);
         assert_eq!(stored(&mut env).len(), 1);
     }
     env.wait_slot_released();
-    // The row is now listed under each of its ids.
     let dropped = env.run_ok(&["drop"]).stdout;
     assert!(
-        dropped.contains("2 events could not be verified"),
+        dropped.contains("1 event could not be verified"),
         "{dropped}"
     );
-    assert_eq!(unverified_ids(&env).len(), 2);
+    assert_eq!(unverified_ids(&env).len(), 1);
     let output = env.run(&["unverified", "--verdict", "misssing"]);
     assert!(
         output.code == Some(2) && output.stderr.contains("missing"),

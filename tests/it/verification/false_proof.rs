@@ -91,27 +91,31 @@ fn an_update_in_the_inserting_transaction_hides_no_loss() {
 
 #[apply(test)]
 fn the_lost_event_of_a_detached_partition_is_reported() {
-    let mut env = with_losses(partitioned());
-    env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
-    env.init();
-    let mut worker = env.start_streaming();
-    next_pass(&mut env);
-    worker.stop();
-    env.wait_slot_released();
+    for is_first_pass in [true, false] {
+        let mut env = with_losses(partitioned());
+        env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
+        env.init();
+        if !is_first_pass {
+            let mut worker = env.start_streaming();
+            next_pass(&mut env);
+            worker.stop();
+            env.wait_slot_released();
+        }
 
-    let missed: String = env.value(
-        "INSERT INTO outbox_event (order_id, revision, event_type, payload, at)
+        let missed: String = env.value(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload, at)
          VALUES (1, 1, 'T', '1', '2020-06-01') RETURNING event_id::text",
-    );
-    miss_pending_events(&mut env);
-    env.sql("ALTER TABLE outbox_event DETACH PARTITION past");
-    let mut worker = env.start_streaming();
-    eventually("the event is listed", || {
-        (unverified_ids(&env) == [&*missed]).then_some(())
-    });
-    let listed = &env.status()["verification"]["unverified_events"];
-    assert_eq!(*listed, json!({ "missing": 1 }));
-    worker.stop();
+        );
+        miss_pending_events(&mut env);
+        env.sql("ALTER TABLE outbox_event DETACH PARTITION past");
+        let mut worker = env.start_streaming();
+        eventually("the event is listed", || {
+            (unverified_ids(&env) == [&*missed]).then_some(())
+        });
+        let listed = &env.status()["verification"]["unverified_events"];
+        assert_eq!(*listed, json!({ "missing": 1 }));
+        worker.stop();
+    }
 }
 
 #[apply(test)]

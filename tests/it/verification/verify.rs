@@ -195,7 +195,9 @@ fn an_absence_is_missing_only_if_nothing_explains_it() {
     env.topic.set("retention.ms", "30000");
     becomes(&env, "retention", 2);
     env.topic.set("cleanup.policy", "compact");
-    becomes(&env, "compaction", 2);
+    eventually("compaction would have left a record of the key", || {
+        (env.run(&["verify"]).code == Some(3)).then_some(())
+    });
 
     produce(&env.topic, &messages);
     verify(&env, &[], 0);

@@ -15,7 +15,7 @@ use crate::state::rows::condition::Condition;
 use crate::state::rows::verification::VerifiedTable;
 
 #[apply(from_row)]
-pub(in crate::verification) struct DetachedPartition {
+pub(super) struct DetachedPartition {
     pub oid: u32,
     /// The outbox table that it has left.
     pub root: String,
@@ -67,8 +67,7 @@ impl DetachedPartition {
                 let heaps = Vec::from_iter(table.heaps.iter().map(|heap| heap.oid));
                 is_compared = is_compared.and(&table.is_outside_backlog(&heaps));
             }
-            // Before the first pass, that would be the whole history of the table.
-            None if until <= since || since == FullXid::ZERO => return Condition::FALSE,
+            None if until <= since => return Condition::FALSE,
             None => {}
         }
         Condition::precedes(until).and(&!is_compared)
@@ -80,7 +79,7 @@ impl DetachedPartition {
     }
 
     /// Returns the settings of its table, under its own name.
-    pub(in crate::verification) fn as_table(&self, root: &TableConfig) -> TableConfig {
+    pub(super) fn as_table(&self, root: &TableConfig) -> TableConfig {
         let mut table = root.clone();
         table.outbox.schema.clone_from(&self.schema);
         table.outbox.table.clone_from(&self.name);
