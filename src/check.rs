@@ -393,7 +393,7 @@ async fn try_postgres(
                 } else {
                     "init"
                 })
-                .flag("--accept-differences"),
+                .option("--accept", "second-slot"),
             );
             *not_set_up = not_set_up
                 .clone()

@@ -4,6 +4,7 @@
 //! default. `PG*` variables are not read. An unknown key is an error that suggests the closest
 //! known name.
 
+pub(crate) mod accept;
 mod connection;
 pub(crate) mod draft;
 pub(crate) mod effective;

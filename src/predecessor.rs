@@ -4,10 +4,11 @@
 //!
 //! | step | files |
 //! |---|---|
-//! | read a [`Sample`] | `sampling`, `newest_records`, `stored_rows`; only these, `backlog` and `survey` do I/O |
+//! | read a [`Sample`] | `sampling`, `newest_records`, `stored_rows`; only these, `backlog`, `scheduled_rows` and `survey` do I/O |
 //! | find each record's row | `pairing` |
 //! | compare the two | `differences`, `json_members`, `timestamps` |
 //! | judge the records and rows that have no pair | `moved_keys`, `unrecorded` |
+//! | find rows that the worker would treat differently | `other_rows`, `resent_rows`, `scheduled_rows` |
 //! | find the poller's kind | `marking` |
 //! | watch the rows that it has not delivered | `undelivered`, `backlog` |
 //! | put each row into a class | `account` |
@@ -25,13 +26,16 @@ mod json_members;
 mod marking;
 pub(crate) mod moved_keys;
 mod newest_records;
+mod other_rows;
 mod pairing;
 mod recency;
 mod recipes;
 mod report;
+mod resent_rows;
 mod routing;
 mod sample;
 mod sampling;
+mod scheduled_rows;
 mod settings;
 mod stored_rows;
 mod suggestion;
@@ -47,7 +51,7 @@ use std::collections::BTreeMap;
 use tokio_postgres::Client;
 
 pub(crate) use self::account::Account;
-pub(crate) use self::backlog::{BacklogRequest, Poller};
+pub(crate) use self::backlog::{BacklogRequest, Poller, pause_after};
 pub(crate) use self::comparison::Comparison;
 pub(crate) use self::differences::DifferenceKind;
 pub(crate) use self::marking::{FlagMark, PollerKind};
@@ -56,8 +60,10 @@ pub(crate) use self::report::{BUILT_AT_COMMIT, TakeoverReport};
 use self::report::{ReportOptions, report};
 pub(crate) use self::sample::PublishedTable;
 use self::sample::Sample;
+pub(crate) use self::scheduled_rows::delayed_rows;
 pub(crate) use self::survey::{Subject, Survey};
 use crate::config::Config;
+use crate::config::accept::{Acceptable, Accepted, Difference};
 use crate::core::{Diagnostic, Step};
 use crate::error::Result;
 use crate::state::context::Context;
@@ -71,15 +77,25 @@ pub(crate) struct Review {
     pub unrecorded: BTreeMap<String, Vec<String>>,
 }
 
-/// Compares the worker with a poller, if there is one. `is_accepted` says that the command continues
-/// whatever it finds. If it publishes the rows that a stopped poller has left, `leftovers` is the SQL
+impl Review {
+    /// Returns [`Self::stuck`] for a command that would publish those rows.
+    pub(crate) fn stuck_rows(&self) -> Vec<Difference> {
+        let stuck = self.stuck.iter().cloned();
+        stuck.map(|it| Acceptable::PassedOverRows.of(it)).collect()
+    }
+}
+
+/// Compares the worker with a poller, if there is one. If the command publishes the rows that a stopped poller has left, `leftovers` is the SQL
 /// condition for them.
 pub(crate) async fn review(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
     leftovers: Option<&str>,
-    is_accepted: bool,
+    accepted: &Accepted,
 ) -> Result<Review> {
+    // No setting is suggested for what the user has accepted.
+    let is_accepted =
+        accepted.includes(Acceptable::Records) && accepted.includes(Acceptable::MovedKeys);
     let options = ReportOptions {
         is_dry_run: ctx.dry_run,
         is_too_late: (is_accepted && !ctx.dry_run) || ctx.slot().await?.is_some(),
@@ -90,6 +106,8 @@ pub(crate) async fn review(
         undelivered::read_leftovers(config, client, &mut comparison, condition).await?;
     }
     let mut report = report(&comparison, config, options);
+    let (delayed, _) = delayed_rows(client, config).await?;
+    report.differences.extend(delayed);
     let account = Account::of(&comparison);
     if comparison.sampled() > 0 && account.rows() > 0 {
         report.lines.insert(0, format!("note: {account}"));
@@ -110,9 +128,12 @@ pub(crate) async fn review(
 }
 
 /// Completes a survey with the rows that the poller has not delivered. Returns the account of all rows,
-/// and the choices that it leaves open.
-pub(crate) async fn account(survey: &mut Survey) -> Result<(Account, Vec<String>)> {
-    let choices = undelivered::watch(&survey.config, &mut survey.comparison).await?;
+/// and the choices that it leaves open. `left_out` is the value of `--leave-unpublished`.
+pub(crate) async fn account(
+    survey: &mut Survey,
+    left_out: Option<&str>,
+) -> Result<(Account, Vec<String>)> {
+    let choices = undelivered::watch(&survey.config, &mut survey.comparison, left_out).await?;
     Ok((Account::of(&survey.comparison), choices))
 }
 

@@ -19,6 +19,7 @@ pub(crate) mod position;
 pub(crate) mod preconditions;
 pub(crate) mod publication;
 mod sender;
+mod shared_ids;
 mod sources;
 mod split;
 pub(crate) mod trigger;

@@ -52,7 +52,7 @@ pub(crate) async fn check(
 ) -> Vec<Finding> {
     let mut findings = try_rows(config, due).await;
     for prefix in (config.prefixes.iter()).filter_map(|entry| entry.prefix.as_deref()) {
-        if prefix.contains(['*', '%', '?']) || prefix.contains(".+") {
+        if prefix.contains(['%', '?']) || prefix.contains(".+") {
             let found = format!(
                 "prefix {} looks like a pattern but is taken literally, so messages with any other prefix are ignored and cannot be recovered",
                 quote::value(prefix)

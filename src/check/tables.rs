@@ -209,7 +209,7 @@ pub(super) async fn rows(server: &Server, now: &Descriptor) -> Result<()> {
     for warning in delayed.warnings.iter().chain(&overwritten) {
         findings.explain(Warning::DelayedRows, warning, needed);
     }
-    for note in &delayed.notes {
+    for note in &Vec::from_iter(delayed.notes()) {
         findings.explain(Note::DelayedRows, note, needed);
     }
     repeated_ids(server, now).await?;

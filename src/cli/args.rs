@@ -7,6 +7,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 
 use crate::check::CheckArgs;
+use crate::config::accept::Accepted;
 use crate::config::{Overrides, duration};
 use crate::migration::{adopt::AdoptArgs, cutover::CutoverArgs};
 use crate::migration::{handback::HandbackArgs, handover::HandoverArgs};
@@ -324,9 +325,11 @@ pub struct CompareArgs {
     /// Write the configuration for --table to this file, which must not exist
     #[arg(long, value_name = "FILE", requires = "table")]
     pub write: Option<PathBuf>,
-    /// Print the steps of the takeover although differences or open choices remain
-    #[arg(long)]
-    pub accept_differences: bool,
+    /// Leave out the undelivered rows that match this SQL condition, as the takeover will
+    #[arg(long, value_name = "CONDITION")]
+    pub leave_unpublished: Option<String>,
+    #[command(flatten)]
+    pub accepted: Accepted,
     /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,

@@ -278,6 +278,11 @@ impl OutboxKeys {
             ),
         )?;
         reject_with_hint(
+            prefix.contains('*'),
+            "[[outbox]]: prefix cannot be a pattern, because a message must have exactly that prefix",
+            "write one section for each prefix",
+        )?;
+        reject_with_hint(
             prefix == OWN_PREFIX,
             format!(
                 "[[outbox]]: prefix {OWN_PREFIX:?} is reserved for this program's own messages"

@@ -1,6 +1,9 @@
 //! Translates a Debezium connector's configuration, and reports the outcome for each setting.
 
 use std::path::Path;
+use std::sync::LazyLock;
+
+use regex::Regex;
 
 use super::differences::ConnectorDatabase;
 use super::event_router::{EventRouter, HeaderList};
@@ -11,6 +14,7 @@ use super::tables::{self, CapturableTable, ConnectorTables, INCLUDE_LIST, UNRESO
 use super::{converters, logical_messages, rules, servers, trace_context, transforms};
 use crate::config::{FormatName, PostgresConfig};
 use crate::error::Result;
+use crate::output::visible;
 
 const CONNECTOR: &str = "io.debezium.connector.postgresql.PostgresConnector";
 
@@ -35,6 +39,7 @@ pub(crate) async fn read(
         settings.entry(INCLUDE_LIST.into()).or_insert(list);
     }
     let invalid = |why: String| file::invalid(path, why);
+    require_values(&connector.worker).map_err(invalid)?;
     check(settings).map_err(invalid)?;
     let database = match ours {
         Some(ours) => Ok(ConnectorDatabase::open(ours).await?),
@@ -71,10 +76,30 @@ fn check(settings: &ConnectSettings) -> Result<(), String> {
     {
         return Err(format!("connector.class is not {CONNECTOR}"));
     }
+    require_values(settings)?;
     if settings.is("slot.drop.on.stop", "true") {
         return Err("slot.drop.on.stop is true, so stopping Debezium would drop the replication slot; set it to false and restart the connector first".into());
     }
     transforms::find(&mut settings.clone()).map(drop)
+}
+
+/// Fails if a setting that decides the records or the takeover has an unresolved placeholder. It would
+/// otherwise be taken for the setting's default, or for a name.
+fn require_values(settings: &ConnectSettings) -> Result<(), String> {
+    static NEEDED: LazyLock<Regex> = LazyLock::new(|| {
+        let pattern = r"(?x)^( slot\.(name|drop\.on\.stop) | (plugin|publication)\.name | exactly\.once\..*
+            | \w+\.(handling|precision)\.mode | (key|value|header)\.converter(\..*schemas\.enable)?
+            | transforms\.[^.]+\.(table\..*|route\.by\.field|route\.tombstone.*) )$";
+        Regex::new(pattern).expect("the expression is valid")
+    });
+    let mut settings = settings.iter();
+    match settings.find(|(name, value)| NEEDED.is_match(name) && value.contains("${")) {
+        Some((name, _)) => Err(format!(
+            "{} has a placeholder that only the connector can resolve; write its value into a copy of the file, and use that",
+            visible(name)
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Translates the connector. `existing` has the tables of its database, if that could be queried.
@@ -296,7 +321,7 @@ fn translate_router(
         slot,
         other_plugin: (plugin != "pgoutput").then(|| plugin.into()),
         publication: publication.unwrap_or("dbz_publication".into()),
-        database: all.get("database.dbname").cloned(),
+        database: (all.get("database.dbname").cloned()).filter(|name| !name.contains("${")),
         file: report.file,
         routers: vec![RouterPlan::new(tables.names, prefixes, outbox)],
     })
@@ -343,6 +368,28 @@ mod tests {
             assert_eq!(is, Some(*value), "{setting}: {key}");
         }
         assert!(plan.differences.is_empty(), "{setting}: {:?}", plan.lines);
+    }
+
+    #[test]
+    fn an_unresolved_placeholder_is_unknown_and_never_the_default() {
+        assert_eq!(planned("database.dbname=${DB_NAME}").database, None);
+        let checked = |more| {
+            check(
+                &file::parse(&format!("{SETTINGS}\n{more}"))
+                    .unwrap()
+                    .settings,
+            )
+        };
+        for name in [
+            "value.converter.schemas.enable",
+            "transforms.outbox.table.expand.json.payload",
+            "slot.name",
+        ] {
+            let refusal = checked(format!("{name}=${{env:X}}")).unwrap_err();
+            assert!(refusal.starts_with(name), "{refusal}");
+        }
+        let routed = "transforms.outbox.route.topic.replacement=${routedByValue}";
+        assert_eq!(checked(routed.to_owned()), Ok(()));
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub(crate) struct AdoptionPlan {
     pub other_plugin: Option<String>,
     /// Debezium's publication, which `adopt` leaves unchanged.
     pub publication: String,
-    /// The database that the connector reads.
+    /// The database that the connector reads, if the file shows it.
     pub database: Option<String>,
     /// The text of the generated configuration file.
     pub file: String,

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::check::{require_replication, with_real_owner};
+use crate::config::accept::{Acceptable, Accepted};
 use crate::config::{self, Config, Overrides, reject_if, reject_with_hint};
 use crate::core::quote::{Command, literal};
 use crate::core::start_check::{Slot, WORKER_NAME};
@@ -54,9 +55,8 @@ pub struct AdoptArgs {
     /// Write the translated configuration to this file, even with --dry-run; the file must not exist
     #[arg(long, value_name = "FILE")]
     pub write: Option<PathBuf>,
-    /// Take over despite the listed differences from the connector's behaviour
-    #[arg(long)]
-    pub accept_differences: bool,
+    #[command(flatten)]
+    pub accepted: Accepted,
     /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
     #[arg(long, value_name = "ROLE")]
     pub worker_role: Option<String>,
@@ -308,7 +308,7 @@ fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
     Ok(())
 }
 
-/// Prints `noticed`, and fails if there are differences and `--accept-differences` is not given.
+/// Prints `noticed`, and fails if there are differences that the user has not accepted.
 /// The differences in `already_printed` count too.
 fn check_differences(
     args: &AdoptArgs,
@@ -321,12 +321,12 @@ fn check_differences(
         .chain(noticed.iter().map(|(place, _)| place));
     let places = Vec::from_iter(places.cloned());
     reject_with_hint(
-        !places.is_empty() && !args.accept_differences,
+        !places.is_empty() && !args.accepted.includes(Acceptable::Records),
         format!(
             "records might differ from Debezium's because of {}",
             visible(&places.join(", "))
         ),
-        "review the lines marked with !, or add --accept-differences to take over anyway",
+        "review the lines marked with !, or add --accept records to take over anyway",
     )
 }
 

@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use self::flag_values::FlagValues;
 use self::shared::{mark_delivered, triggers_sql, update_sql};
 use crate::check::{hazards, require_replication};
+use crate::config::accept::Accepted;
 use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Lsn, Step, quote::Command};
@@ -41,6 +42,7 @@ use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{columns::ambiguous_lists, delayed, descriptor::check_table_kinds};
 use crate::postgres::{self, CouldNot, Query};
+use crate::predecessor;
 use crate::setup::errors::handback_unfinished;
 use crate::setup::kafka::require_topics;
 use crate::setup::locks::{alter_tables, lock_command, lock_out_writers};
@@ -92,11 +94,10 @@ pub struct CutoverArgs {
     pub id_column: Option<String>,
     /// Remove the cutover trigger, so that the pollers' timestamp column can be dropped; handback
     /// is then impossible
-    #[arg(long, conflicts_with_all = ["flag", "drain"])]
+    #[arg(long, conflicts_with_all = ["flag", "drain", "accept", "accept_differences"])]
     pub for_good: bool,
-    /// Take over although consumers would notice the listed differences
-    #[arg(long, conflicts_with = "for_good")]
-    pub accept_differences: bool,
+    #[command(flatten)]
+    pub accepted: Accepted,
     /// Let a waiting worker stream after a cutover that moves keys to other partitions
     #[arg(long, hide_short_help = true, conflicts_with_all = ["after_id", "drain", "for_good"])]
     pub consumers_caught_up: bool,
@@ -135,7 +136,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     };
     let setup = &InitOptions {
         from_now: true,
-        accept_differences: args.accept_differences,
+        accepted: args.accepted.clone(),
         worker_role: args.worker_role.clone(),
         ownership_column: Some(column.clone()),
         ..InitOptions::default()
@@ -149,7 +150,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     ctx.disable_statement_timeout().await?;
     let delayed = delayed::Signs::read(ctx.client(), config).await?;
     // After the cutover, no poller waits for a due time any more.
-    for warning in delayed.warnings.iter().chain(&delayed.notes) {
+    for warning in delayed.warnings.iter().cloned().chain(delayed.notes()) {
         note(&format!("warning: {warning}"));
     }
     for list in ambiguous_lists(ctx.client(), &config.tables).await? {
@@ -274,12 +275,12 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         trial::rehearse(ctx, tables).await?;
     }
     let review = if needs_slot {
-        preflight::rows_and_records(ctx, tables, args.drain, args.accept_differences).await?
+        preflight::rows_and_records(ctx, tables, args.drain, &args.accepted).await?
     } else {
         // The newest rows are no longer the pollers'. A repeated cutover restores a stream that has
         // begun, so it refuses no difference.
         let polled = tables.iter().map(|table| preflight::polled(table, "false"));
-        preflight::records(ctx, polled.collect(), true).await?
+        preflight::records(ctx, polled.collect(), &Accepted::ALL).await?
     };
 
     // From here on, a dry run prints what a real run changes.
@@ -568,10 +569,7 @@ async fn finish_pollers(
             }
             idle_since = Instant::now();
         }
-        // Without an index, each count scans the whole table, so sleep in proportion to its
-        // duration.
-        sleep((began.elapsed() * 10).clamp(Duration::from_millis(200), Duration::from_secs(10)))
-            .await;
+        sleep(predecessor::pause_after(began.elapsed())).await;
     }
 }
 

@@ -1,49 +1,55 @@
 //! Refuses a takeover that consumers would notice. `cutover` and the first `init` share this.
 
-use crate::core::{Diagnostic, Step};
+use crate::config::accept::{Acceptable, Accepted, Difference};
+use crate::core::Step;
 use crate::error::{Error, Result};
-use crate::postgres::catalog::delayed;
-use crate::predecessor::TakeoverReport;
-use crate::state::context::Context;
 
-/// Returns the differences that show before a slot exists: other records, and rows that are meant
-/// for later.
-pub(crate) async fn before_takeover(
-    ctx: &Context<'_>,
-    report: &TakeoverReport,
-) -> Result<Vec<Diagnostic>> {
-    let mut found = Vec::from_iter(report.noticed.clone());
-    found.extend(
-        delayed::Signs::read(ctx.client(), ctx.config)
-            .await?
-            .warnings,
-    );
-    Ok(found)
-}
-
-/// Fails with the causes and remedies of all differences, unless the operator has accepted them.
-pub(crate) fn refuse(found: &[Diagnostic], is_accepted: bool) -> Result<()> {
-    if found.is_empty() || is_accepted {
+/// Fails with the causes and remedies of the differences that the operator has not accepted.
+pub(crate) fn refuse(found: &[Difference], accepted: &Accepted) -> Result<()> {
+    let open = Vec::from_iter(found.iter().filter(|it| !accepted.includes(it.name)));
+    if open.is_empty() {
         return Ok(());
     }
-    let causes = Vec::from_iter(found.iter().map(Diagnostic::cause));
-    let accept = "or, if consumers tolerate these differences, add --accept-differences";
+    let causes = Vec::from_iter(open.iter().map(|it| it.diagnostic.cause()));
+    let mut steps = Vec::from_iter(open.iter().flat_map(|it| it.diagnostic.steps()));
+    steps.dedup_by(|a, b| a.text() == b.text());
+    let options = Acceptable::options(open.iter().map(|it| it.name));
+    let accept = format!("or, if consumers tolerate these differences, add {options}");
     Err(Error::usage("consumers would notice the takeover")
         .because(causes.join("; "))
-        .with_steps(found.iter().flat_map(Diagnostic::steps))
+        .with_steps(steps)
         .with_step(Step::new(accept).lossy()))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Acceptable::{MovedKeys, Records};
     use super::*;
+    use crate::core::Diagnostic;
+
+    fn refusal(accept: &[Acceptable], accept_differences: bool) -> Option<String> {
+        let finding = |it| Diagnostic::new(it).with_hint(format!("fix {it}"));
+        let found = [Records.of(finding("a")), MovedKeys.of(finding("b"))];
+        let accepted = Accepted {
+            accept: accept.into(),
+            accept_differences,
+        };
+        refuse(&found, &accepted).err().map(|e| e.line())
+    }
 
     #[test]
-    fn a_refusal_names_every_cause_and_remedy_before_the_option() {
-        let found = ["a", "b"].map(|it| Diagnostic::new(it).with_hint(format!("fix {it}")));
-        assert!(refuse(&[], false).is_ok() && refuse(&found, true).is_ok());
-        let line = refuse(&found, false).unwrap_err().line();
-        let places = ["a; b", "fix a", "fix b", "--accept-differences"].map(|it| line.find(it));
+    fn a_refusal_names_every_cause_and_remedy_before_the_options() {
+        let line = refusal(&[], false).unwrap();
+        let options = "--accept records --accept moved-keys";
+        let places = ["a; b", "fix a", "fix b", options].map(|it| line.find(it));
         assert!(places[0].is_some() && places.is_sorted(), "{line}");
+    }
+
+    #[test]
+    fn one_name_accepts_no_other_difference() {
+        let line = refusal(&[Records], false).unwrap();
+        assert!(line.contains("add --accept moved-keys") && !line.contains("fix a"));
+        assert_eq!(refusal(&[Records, MovedKeys], false), None);
+        assert_eq!(refusal(&[], true), None);
     }
 }

@@ -40,7 +40,7 @@ use crate::postgres::{CouldNot, Query};
 use crate::recovery::{RecoverOptions, UnprovenOptions};
 use crate::setup::guard::{self, Cleared};
 use crate::setup::{
-    errors::slot_in_use, kafka::prepare_witness, locks::lock_out_writers,
+    emitters, errors::slot_in_use, kafka::prepare_witness, locks::lock_out_writers,
     open_transactions::wait_for_emitters, position::create_position_row,
 };
 use crate::signals::interruptible;
@@ -152,6 +152,9 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
     }
     let now = ctx.describe().await?;
     guard::require_recorded_sources(config, &row, &now)?;
+    if let Some(obstacle) = emitters::obstacle_to_upgrade(ctx.client()).await? {
+        note(&format!("warning: {obstacle}"));
+    }
     if ctx.dry_run {
         return Ok(format!(
             "would seal replication slot {slot}, which stops streaming on this server, once every event is published\n"
@@ -372,6 +375,8 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
     let now = ctx.describe().await?;
     guard::require_recorded_sources(config, &row, &now)?;
     row.check_partitioner(config)?;
+    // An upgrade can have needed the default privileges.
+    emitters::refuse_new_prefix(client, config, None).await?;
     // Rows that a subscription still inserts into the outbox would be published a second time.
     if let Some(name) = subscription(client, &now).await? {
         return Err(Error::usage(format!(

@@ -1,7 +1,10 @@
 //! The steps of a takeover from a poller, which `compare` prints.
 
+use std::collections::BTreeSet;
+
 use super::cutover::cautions;
 use crate::check::{self, server::Server};
+use crate::config::accept::Acceptable;
 use crate::config::{TableConfig, qualified};
 use crate::core::quote::{self, Command, identifier};
 use crate::core::{Step, step::Role};
@@ -78,8 +81,8 @@ pub(crate) struct Takeover<'a> {
     /// Whether a column orders the stored events of each key.
     pub has_order: bool,
     pub keys_move: bool,
-    /// Whether the takeover's command must accept differences.
-    pub accepts_differences: bool,
+    /// The findings that the takeover's command must accept.
+    pub accepted: BTreeSet<Acceptable>,
     /// The condition for the rows that the poller will not deliver soon, if there are any.
     pub leave_unpublished: Option<String>,
     pub activity: Activity,
@@ -356,8 +359,8 @@ impl Takeover<'_> {
 
     fn takeover_command(&self, name: &'static str) -> Command {
         let mut command = self.command(name);
-        if self.accepts_differences {
-            command = command.flag("--accept-differences");
+        for finding in &self.accepted {
+            command = command.option("--accept", finding.name());
         }
         match &self.leave_unpublished {
             Some(condition) => command.option("--leave-unpublished", condition),
@@ -385,7 +388,7 @@ mod tests {
             owner: None,
             has_order: true,
             keys_move,
-            accepts_differences: keys_move,
+            accepted: BTreeSet::from_iter(keys_move.then_some(Acceptable::MovedKeys)),
             leave_unpublished: None,
             activity: Activity {
                 may_lose_rows: false,
@@ -412,7 +415,7 @@ mod tests {
             "backfill",
         ];
         assert_order(&kind, false, &expected);
-        expected.splice(1..2, ["--accept-differences", "--consumers-caught-up"]);
+        expected.splice(1..2, ["--accept moved-keys", "--consumers-caught-up"]);
         assert_order(&kind, true, &expected);
     }
 

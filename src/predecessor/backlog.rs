@@ -18,7 +18,7 @@ use crate::core::quote;
 use crate::core::{Diagnostic, Step, convert::Column, outbox_config::OnPoison, plural::counted};
 use crate::error::Result;
 use crate::outbox::reading::{self, READ_TABLE};
-use crate::output::Waiter;
+use crate::output::{ProgressMeter, Waiter};
 use crate::postgres::catalog::creation_time::{creation_time, old_age};
 use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters, table_sample};
@@ -30,7 +30,6 @@ const SCAN_TIME: &str = "2s";
 const PAGES: i64 = 10_000;
 /// The longest watch of a bounded read.
 const WATCH_TIME: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The most ids that a printed condition lists.
 const IDS_SHOWN: usize = 20;
 /// The number of delivered rows that show which columns are always NULL in those.
@@ -202,12 +201,14 @@ impl BacklogRequest<'_> {
         mut query: BacklogQuery,
         limit: Duration,
     ) -> Result<Backlog> {
+        let mut began = Instant::now();
         let mut backlog = query.run(client).await?;
         let Poller::Running(quiet) = self.poller else {
             return Ok(backlog);
         };
         let (mut watch, mut idle) = (Waiter::new(limit), Waiter::new(quiet));
-        let mut pause = POLL_INTERVAL;
+        let all = backlog.stuck() as u64;
+        let mut progress = ProgressMeter::new("events delivered by the pollers", Some(all));
         while backlog.stuck() > 0 && !idle.has_timed_out() {
             if watch.has_timed_out() {
                 (backlog.passed_over, backlog.due_later) = (Vec::new(), Vec::new());
@@ -216,20 +217,25 @@ impl BacklogRequest<'_> {
             if watch.needs_note(Duration::from_secs(1)) {
                 let (events, seconds) =
                     (counted(backlog.stuck(), "pending event"), quiet.as_secs());
-                watch.note_once("", || format!("watching {events} for {seconds} s, because the poller might have passed over them"));
+                watch.note_once("", || format!("watching {events}, which the poller might have passed over, until it delivers none for {seconds} s"));
             }
-            sleep(pause).await;
-            let began = Instant::now();
+            sleep(pause_after(began.elapsed()).min(quiet)).await;
+            began = Instant::now();
             let later = query.run(client).await?.among(&backlog);
-            // The pause keeps the load on the server low.
-            pause = POLL_INTERVAL.max(began.elapsed());
             if later.stuck() < backlog.stuck() {
                 idle = Waiter::new(quiet);
+                progress.update(all - later.stuck() as u64);
             }
             backlog = later;
         }
         Ok(backlog)
     }
+}
+
+/// Returns the pause before the pending rows are counted again. Without an index, each count scans the
+/// whole table, so the pause grows with the time that it `took`.
+pub(crate) fn pause_after(took: Duration) -> Duration {
+    (took * 10).clamp(Duration::from_millis(200), Duration::from_secs(10))
 }
 
 impl BacklogQuery {

@@ -4,10 +4,12 @@ use super::comparison::Comparison;
 use super::differences::DifferenceKind;
 use super::excerpts::some_of;
 use super::marking::PollerKind;
-use super::moved_keys;
+use super::other_rows::{self, KindColumn};
 use super::suggestion::{Suggestion, suggest};
 use super::unrecorded::UnrecordedRows;
+use super::{moved_keys, resent_rows};
 use crate::config::Config;
+use crate::config::accept::{Acceptable, Difference};
 use crate::core::{Diagnostic, plural::counted_as, quote};
 
 pub(crate) const BUILT_AT_COMMIT: &str = "note: the worker builds a record at the commit, but this comparison reads today's rows; check that nothing sets a column of the record later";
@@ -24,8 +26,8 @@ pub(super) struct ReportOptions {
 pub(crate) struct TakeoverReport {
     pub lines: Vec<String>,
     pub keys_move: bool,
-    /// Sums up what consumers would notice, if anything.
-    pub noticed: Option<Diagnostic>,
+    /// What consumers would notice.
+    pub differences: Vec<Difference>,
     /// Whether rows that have a record were marked with a timestamp, as a poller does.
     pub has_marked_rows: bool,
     /// The suggested settings and comments, which are among the lines too.
@@ -78,37 +80,52 @@ pub(super) fn findings(
                 .to_owned(),
         );
     }
+    let mut noticed = noticed(comparison, keys_move);
+    let kinds = other_rows::find(comparison);
+    lines.extend(kinds.iter().filter_map(KindColumn::note));
+    // The delivered rows without a record already show what sets them apart.
+    if comparison.unrecorded.is_empty() {
+        let others = kinds.iter().filter_map(|it| it.finding(options.is_dry_run));
+        noticed.extend(others.map(|it| Acceptable::OtherRows.of(it)));
+    }
+    if let Some(resent) = resent_rows::find(comparison) {
+        lines.push(format!("warning: {resent}"));
+        noticed.push(Acceptable::ResentRows.of(resent));
+    }
     lines.extend(advice(suggestion));
     TakeoverReport {
         lines,
         keys_move,
-        noticed: noticed(comparison, keys_move),
+        differences: noticed,
         has_marked_rows: comparison.compared() > 0
             && (comparison.kinds.iter()).any(|kind| matches!(kind, PollerKind::Timestamp { .. })),
         settings: suggestion.toml(),
     }
 }
 
-fn noticed(comparison: &Comparison, keys_move: bool) -> Option<Diagnostic> {
-    let mut causes = Vec::new();
+fn noticed(comparison: &Comparison, keys_move: bool) -> Vec<Difference> {
+    let mut found = Vec::new();
+    let mut add = |name: Acceptable, cause| found.push(name.of(Diagnostic::new(cause)));
     if keys_move {
-        causes.push("keys can move to other partitions".to_owned());
+        let cause = "keys can move to other partitions";
+        add(Acceptable::MovedKeys, cause.to_owned());
     }
-    if let rows @ 1.. = comparison
-        .unrecorded
-        .iter()
-        .map(|it| it.rows)
-        .sum::<usize>()
-    {
+    let unrecorded = comparison.unrecorded.iter().map(|it| it.rows);
+    if let rows @ 1.. = unrecorded.sum::<usize>() {
         let rows = counted_as(rows, "delivered row has", "delivered rows have");
-        causes.push(format!("{rows} no record"));
+        add(Acceptable::RowsWithoutRecord, format!("{rows} no record"));
     }
-    let major = comparison.shown().filter(|(kind, _)| !kind.is_minor());
-    causes.extend(major.map(|(kind, found)| kind.describe(found.records)));
-    (!causes.is_empty()).then(|| {
-        Diagnostic::new(causes.join("; "))
-            .with_hint("change the settings until the records match; --dry-run prints examples and suggestions")
-    })
+    for (kind, occurrences) in comparison.shown().filter(|(kind, _)| !kind.is_minor()) {
+        let name = match kind {
+            DifferenceKind::Partition => Acceptable::MovedKeys,
+            _ => Acceptable::Records,
+        };
+        add(name, kind.describe(occurrences.records));
+    }
+    let hint =
+        "change the settings until the records match; --dry-run prints examples and suggestions";
+    let with_hint = |it: Difference| it.name.of(it.diagnostic.with_hint(hint));
+    found.into_iter().map(with_hint).collect()
 }
 
 fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {

@@ -72,9 +72,12 @@ struct TableFacts {
     checked: Json<BTreeMap<String, Vec<String>>>,
 }
 
-/// Selects the name and the number of pages of table `$1`, or of up to `$2` of its partitions.
+/// Selects a FROM item and the number of pages for table `$1`, or for up to `$2` of its partitions. The
+/// privilege on a table does not extend to a partition, which is then read through the table.
 const SIZES: &str = "
-SELECT relid::regclass::text, pg_relation_size(relid) / current_setting('block_size')::bigint
+SELECT CASE WHEN relid = $1 OR has_table_privilege(relid, 'SELECT') THEN 'ONLY ' || relid::regclass
+            ELSE format('(SELECT xmin, ctid, * FROM %s WHERE tableoid = %s)', $1::oid::regclass, relid) END,
+       pg_relation_size(relid) / current_setting('block_size')::bigint
 FROM (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) tree (relid)
 WHERE pg_relation_size(relid) > 0 ORDER BY relid DESC LIMIT $2";
 
@@ -210,7 +213,7 @@ fn last_pages(
             skipped => (pages - skipped).max(0),
         };
         format!(
-            "SELECT r.xmin, r.ctid, {columns} FROM ONLY {relation} r WHERE r.ctid >= '({first},0)' AND r.ctid < '({end},0)' AND {filter}"
+            "SELECT r.xmin, r.ctid, {columns} FROM {relation} r WHERE r.ctid >= '({first},0)' AND r.ctid < '({end},0)' AND {filter}"
         )
     };
     let all = Vec::from_iter(sizes.iter().map(select)).join(" UNION ALL ");

@@ -6,7 +6,8 @@ use super::DifferenceKind::{self, *};
 use super::report::{ReportOptions, report};
 use super::sample::{ComparedRecord, Sample, SampledRow};
 use super::suggestion::suggest;
-use super::{Comparison, Predecessor, PublishedTable};
+use super::{Comparison, Predecessor, PublishedTable, other_rows};
+use crate::config::accept::Acceptable;
 use crate::config::{self, Config, Overrides};
 use crate::core::{convert::Column, outbox_event::ColumnName, record::Partitioner};
 
@@ -551,4 +552,40 @@ fn debeziums_id_header_pairs_records_that_have_nothing_else_in_common() {
         .publish(|row| with_value(row.record("customer", &[("id", "event_id")]), "avro"));
     assert_eq!(takeover.compare_with(Predecessor::Debezium).differing, ROWS);
     assert_eq!(takeover.compare().compared(), 0);
+}
+
+fn names(takeover: &Takeover) -> Vec<Acceptable> {
+    let found = report(&takeover.compare(), &takeover.config(), DRY_RUN).differences;
+    found.iter().map(|it| it.name).collect()
+}
+
+fn as_the_worker(row: &TestRow) -> ComparedRecord {
+    row.record("order_id", &[("id", "event_id")])
+}
+
+#[test]
+fn records_with_one_id_and_different_values_show_that_a_row_is_sent_again() {
+    let mut takeover = Takeover::new("headers = []").publish(as_the_worker);
+    takeover.records.push(takeover.records[3].clone());
+    assert_eq!(names(&takeover), []);
+    takeover.records[3].value = Some("{}".into());
+    assert!(names(&takeover).contains(&Acceptable::ResentRows));
+}
+
+#[test]
+fn a_value_that_only_old_rows_have_might_mark_a_job() {
+    let mut takeover = Takeover::new("headers = []")
+        .set("spare", |_| "event".into())
+        .publish(as_the_worker);
+    assert_eq!(names(&takeover), []);
+    takeover.assert_says("omit column \"spare\"");
+
+    let mut job = TestRow(takeover.rows[0].0.clone());
+    job.0[position("event_id")] = "abcdef00-0000-4000-8000-999999999999".into();
+    job.0[position("payload")] = "{}".into();
+    job.0[position("spare")] = "job".into();
+    takeover.rows.push(job);
+    let found = other_rows::find(&takeover.compare());
+    let finding = found.iter().find_map(|it| it.finding(true)).unwrap();
+    assert!(finding.message().contains("job"), "{finding}");
 }

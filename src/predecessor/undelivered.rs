@@ -23,7 +23,12 @@ const DELETES: PollerKind = PollerKind::Deletes {
 };
 
 /// Watches the undelivered rows for `compare`, in bounded time. Returns the choices that they leave open.
-pub(super) async fn watch(config: &Config, comparison: &mut Comparison) -> Result<Vec<String>> {
+/// It ignores the rows that match the SQL condition `left_out`.
+pub(super) async fn watch(
+    config: &Config,
+    comparison: &mut Comparison,
+    left_out: Option<&str>,
+) -> Result<Vec<String>> {
     let mut choices = Vec::new();
     let [kind] = &*comparison.kinds else {
         return Ok(choices);
@@ -32,9 +37,12 @@ pub(super) async fn watch(config: &Config, comparison: &mut Comparison) -> Resul
     let sample = &mut comparison.sample;
     for (index, table) in sample.tables.iter_mut().enumerate() {
         let rows = Vec::from_iter(sample.rows.iter().filter(|row| row.table == index));
-        let Some(request) = request(kind, table, &rows) else {
+        let Some(mut request) = request(kind, table, &rows) else {
             continue;
         };
+        if let Some(condition) = left_out {
+            request.is_undelivered += &format!(" AND ({condition}) IS NOT TRUE");
+        }
         let backlog = request.read_bounded(config).await?;
         let finding = backlog.finding(&table.config, command);
         choices.extend(finding.map(|finding| finding.to_string()));

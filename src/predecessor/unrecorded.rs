@@ -12,7 +12,7 @@ use super::excerpts::excerpt;
 use super::pairing::{IdLocation, Pairs, candidate_ids, content};
 use super::recency::Recency;
 use super::sample::{
-    BuildError, BuiltRecord, ComparedRecord, Extent, PublishedTable, Sample, SampledRow,
+    BuildError, BuiltRecord, ComparedRecord, Extent, Pair, PublishedTable, Sample, SampledRow,
 };
 use crate::core::quote;
 use crate::outbox::records::Digest;
@@ -179,7 +179,7 @@ impl<'a> TopicEvidence<'a> {
             has_same_keys: all_agree(|theirs, ours| theirs.key == ours.key),
             has_deletes: paired.iter().any(|(_, row, _)| row.is_deleted),
         };
-        let locations = id_locations(table, paired);
+        let locations = id_locations(table, paired.iter().map(|&(record, row, _)| (record, row)));
         for record in unpaired {
             let mut ids = candidate_ids(record);
             ids.retain(|(location, _)| locations.contains(location));
@@ -249,13 +249,16 @@ impl Window {
 }
 
 /// Returns the places in which every paired record has the id of its row.
-fn id_locations(table: &PublishedTable, paired: &[Triple<'_>]) -> BTreeSet<IdLocation> {
-    let of_record = |(record, row, _): &Triple<'_>| {
+pub(super) fn id_locations<'a>(
+    table: &PublishedTable,
+    paired: impl IntoIterator<Item = Pair<'a>>,
+) -> BTreeSet<IdLocation> {
+    let of_record = |(record, row): Pair<'_>| {
         let id = table.id(row);
         let found = candidate_ids(record).into_iter();
         BTreeSet::from_iter(found.filter_map(|(location, text)| (text == id).then_some(location)))
     };
-    let common = paired.iter().map(of_record).reduce(|a, b| &a & &b);
+    let common = paired.into_iter().map(of_record).reduce(|a, b| &a & &b);
     common.unwrap_or_default()
 }
 

@@ -77,3 +77,24 @@ pub(crate) async fn unrestricted(
         ),
     ))
 }
+
+/// Describes how to restore the default privileges, if they would make `pg_upgrade` fail. It replays them
+/// for the old signatures, and PostgreSQL 17 has given the functions another argument.
+pub(crate) async fn obstacle_to_upgrade(client: &impl Query) -> Result<Option<Diagnostic>> {
+    let sql = "SELECT string_agg(DISTINCT p.oid::regprocedure::text, ', '),
+                      string_agg(DISTINCT grantee::regrole::text, ', ') FILTER (WHERE grantee NOT IN (0, proowner))
+               FROM pg_proc p, aclexplode(proacl)
+               WHERE proname = 'pg_logical_emit_message' AND pronamespace = 'pg_catalog'::regnamespace
+                 AND pronargs = 3 AND NOT (proacl @> acldefault('f', proowner) AND proacl <@ acldefault('f', proowner))";
+    let (functions, roles): (Option<String>, Option<String>) = client.one(READ, sql, &[]).await?;
+    Ok(functions.map(|functions| {
+        let mut undo = format!("GRANT EXECUTE ON FUNCTION {functions} TO PUBLIC;");
+        if let Some(roles) = roles {
+            undo += &format!(" REVOKE EXECUTE ON FUNCTION {functions} FROM {roles};");
+        }
+        let lead = "just before such an upgrade, restore the default privileges with";
+        Diagnostic::new("pg_upgrade to PostgreSQL 17 or later fails while pg_logical_emit_message has privileges of its own")
+            .with_step(Step::with(lead, Command::sql(&undo)).by(Role::Superuser))
+            .with_hint("restrict the function again before the applications start; `outbox-tailer handover --accept` prints how")
+    }))
+}

@@ -4,6 +4,7 @@
 
 use postgres_protocol::escape::escape_literal;
 
+use crate::config::accept::Acceptable;
 use crate::core::{Step, plural::counted, quote::Command, start_check::Slot};
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
@@ -49,7 +50,7 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
     let row = ctx.row().await?;
     if schema::exists(client).await? {
         position::check_unshared(client, ctx.slot_name(), &config.prefix_ids()).await?;
-        if row.is_none() && !args.accept_differences {
+        if row.is_none() && !args.accepted.includes(Acceptable::SecondSlot) {
             twins::refuse(client, config, &ctx.describe().await?).await?;
         }
     }
@@ -60,6 +61,10 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
         None => slot.is_none(),
     });
     check_new_tables(client, &new).await?;
+    // Pollers have already published such ids.
+    if args.ownership_column.is_none() && !args.accepted.includes(Acceptable::SharedIds) {
+        super::shared_ids::refuse(client, config, &new).await?;
+    }
     preconditions::check(ctx, args, row.as_ref(), slot.as_ref()).await?;
     emitters::refuse_new_prefix(client, config, row.as_ref()).await?;
     let changes = match (&row, &slot) {

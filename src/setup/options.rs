@@ -1,6 +1,6 @@
 //! The options and the result of a setup.
 
-use crate::config::TableConfig;
+use crate::config::{TableConfig, accept::Accepted};
 use crate::error::Error;
 
 #[derive(Debug, Default, clap::Args)]
@@ -25,9 +25,8 @@ pub struct InitOptions {
         requires = "publish_existing"
     )]
     pub leave_unpublished: Option<String>,
-    /// Set up the first slot although consumers would notice the listed differences
-    #[arg(long)]
-    pub accept_differences: bool,
+    #[command(flatten)]
+    pub accepted: Accepted,
     /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
     #[arg(long, value_name = "ROLE")]
     pub worker_role: Option<String>,

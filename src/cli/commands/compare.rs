@@ -3,11 +3,13 @@
 
 mod report;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use self::report::{Alternative, CompareReport};
 use crate::check::server::Server;
 use crate::cli::args::CompareArgs;
+use crate::config::accept::Acceptable;
 use crate::config::draft::{self, Draft, DraftFile, WAIT_FOR_TAKEOVER};
 use crate::config::{self, Config, Overrides, qualified, reject_with_hint};
 use crate::core::{Diagnostic, Step, quote};
@@ -18,7 +20,7 @@ use crate::outbox::reading::READ_TABLE;
 use crate::output::Report as _;
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
-use crate::postgres::catalog::{delayed, descriptor::table_parameters};
+use crate::postgres::catalog::descriptor::table_parameters;
 use crate::predecessor::{self, BUILT_AT_COMMIT, PollerKind, Subject, Survey};
 use crate::state::slot::updates::UpdateFacts;
 use crate::state::tables::{self, Scope};
@@ -93,11 +95,20 @@ async fn for_configuration(
         owner: (!operator.is_current).then_some(&operator.role),
         has_order: ensure_order(client, &mut survey).await?,
         keys_move: survey.report.keys_move,
-        accepts_differences: args.accept_differences,
-        leave_unpublished: None,
+        accepted: BTreeSet::new(),
+        leave_unpublished: args.leave_unpublished.clone(),
         activity: Activity::read(client, &config.tables).await?,
     };
-    plan(server, &operator, &mut survey, &mut takeover, &slot, first).await
+    plan(
+        server,
+        &operator,
+        &mut survey,
+        &mut takeover,
+        &slot,
+        first,
+        args,
+    )
+    .await
 }
 
 async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result<CompareReport> {
@@ -140,13 +151,22 @@ async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result
         owner: None,
         has_order,
         keys_move: survey.report.keys_move,
-        accepts_differences: args.accept_differences,
-        leave_unpublished: None,
+        accepted: BTreeSet::new(),
+        leave_unpublished: args.leave_unpublished.clone(),
         activity: Activity::read(client, &config.tables).await?,
     };
     let first = complete_file(&file, args);
     let slot = slot_use(client, config).await?;
-    let mut report = plan(server, &operator, &mut survey, &mut takeover, &slot, first).await?;
+    let mut report = plan(
+        server,
+        &operator,
+        &mut survey,
+        &mut takeover,
+        &slot,
+        first,
+        args,
+    )
+    .await?;
     if let Some(path) = &args.write {
         draft::write_new(path, &file.with_hints)?;
         report.written_to = takeover.file;
@@ -180,9 +200,14 @@ async fn plan(
     takeover: &mut Takeover<'_>,
     slot: &SlotUse,
     mut steps: Vec<Step>,
+    args: &CompareArgs,
 ) -> Result<CompareReport> {
-    let (account, choices) = predecessor::account(survey).await?;
-    takeover.leave_unpublished = predecessor::leave_unpublished(survey);
+    let given = args.leave_unpublished.as_deref();
+    let (account, choices) = predecessor::account(survey, given).await?;
+    if let Some(found) = predecessor::leave_unpublished(survey) {
+        let both = given.map(|given| format!("({given}) OR {found}"));
+        takeover.leave_unpublished = both.or(Some(found));
+    }
     let (mut report, config) = (CompareReport::new(survey), &survey.config);
     report.account = account;
     report.choices.extend(choices);
@@ -217,30 +242,32 @@ async fn plan(
         );
     }
     // After the takeover, no poller waits for a due time any more.
-    let delayed = delayed::Signs::read(&server.sql.client, config).await?;
-    (report.choices).extend(delayed.notes.iter().map(Diagnostic::to_string));
-    let warnings = delayed.warnings.iter();
-    report
-        .messages
-        .splice(..0, warnings.map(|warning| format!("warning: {warning}")));
+    let (delayed, unproven) = predecessor::delayed_rows(&server.sql.client, config).await?;
+    let warnings = (delayed.iter()).map(|it| format!("warning: {}", it.diagnostic));
+    let notes = unproven.iter().map(|due| format!("note: {}", due.note()));
+    report.messages.splice(..0, warnings.chain(notes));
     let kinds = &survey.comparison.kinds;
     let is_updated = |kind| takeover.activity.has_other_updates(kind);
     if kinds.iter().any(is_updated) {
         report.messages.push(BUILT_AT_COMMIT.to_owned());
     }
-    if !delayed.warnings.is_empty() {
+    if !delayed.is_empty() {
         report.add_difference();
     }
+    let differences = survey.report.differences.iter().chain(&delayed);
+    takeover.accepted = differences.map(|it| it.name).collect();
+    let mut open = takeover.accepted.clone();
+    open.extend(report.has_open_choices().then_some(Acceptable::OpenChoices));
+    open.retain(|name| !args.accepted.includes(*name));
     // The steps themselves answer the next choice.
-    let is_clean = report.exit_code() == 0;
     if !matches!(&**kinds, [kind] if kind.is_complete()) {
         report.choices.push("the sample does not show for certain how the poller finds its pending rows; look at its code".to_owned());
     }
     if let [kind] = &**kinds {
         report.poller = Some(kind.clone());
     }
-    if !is_clean && !takeover.accepts_differences {
-        report.withhold_steps();
+    if !open.is_empty() {
+        report.withhold_steps(&Acceptable::options(open));
         return Ok(report);
     }
     steps.extend(steps::prepare_server(server, operator).await?);

@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
+use crate::config::accept::{Acceptable, Accepted};
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
@@ -11,7 +12,7 @@ use crate::migration::differences;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, slot::database};
-use crate::predecessor::{self, PublishedTable, Review};
+use crate::predecessor::{self, PublishedTable};
 use crate::republish::existing_rows::faulty_table;
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::{existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions};
@@ -108,10 +109,8 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     if !args.dry_run {
         kafka::report_missing_topics(&ctx).await?;
     }
-    let delayed::Signs {
-        mut warnings,
-        mut notes,
-    } = delayed::Signs::read(ctx.client(), config).await?;
+    let signs = delayed::Signs::read(ctx.client(), config).await?;
+    let (mut notes, mut warnings) = (Vec::from_iter(signs.notes()), signs.warnings);
     warnings.extend(unsuitable_types(ctx.client(), &config.tables).await?);
     for warning in warnings {
         note(&visible(&format!("warning: {warning}")));
@@ -180,7 +179,10 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
         return Ok(Vec::new());
     }
     let is_first = !has_row && (!has_slot || args.adopt_slot.is_some());
-    let is_accepted = args.accept_differences || !is_first;
+    let accepted = &match is_first {
+        true => args.accepted.clone(),
+        false => Accepted::ALL,
+    };
     let is_delivered = if args.from_now { "true" } else { "NULL" };
     let published = |table| {
         let mut published = PublishedTable::new(table, is_delivered);
@@ -190,11 +192,9 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
     };
     let tables = ctx.config.tables.iter().map(published).collect();
     let leftovers = args.publish_existing.then(|| args.is_wanted());
-    let Review {
-        mut report, stuck, ..
-    } = predecessor::review(ctx, tables, leftovers.as_deref(), is_accepted).await?;
-    let mut found = differences::before_takeover(ctx, &report).await?;
-    found.extend(stuck);
+    let review = predecessor::review(ctx, tables, leftovers.as_deref(), accepted).await?;
+    let mut found = [review.report.differences.clone(), review.stuck_rows()].concat();
+    let mut report = review.report;
     let polled = existing_rows::with_pollers_column(ctx, &ctx.config.tables).await?;
     let twice = (!polled.is_empty() && args.adopt_slot.is_none()).then(|| {
         format!(
@@ -205,9 +205,10 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
     let cutover = "run `outbox-tailer cutover` instead";
     if let Some(twice) = twice.as_ref().filter(|_| report.has_marked_rows) {
         let hint = format!("to take over from pollers, {cutover}");
-        found.insert(0, Diagnostic::new(twice.as_str()).with_hint(hint));
+        let twice = Diagnostic::new(twice.as_str()).with_hint(hint);
+        found.insert(0, Acceptable::SecondPublisher.of(twice));
     }
-    differences::refuse(&found, is_accepted)
+    differences::refuse(&found, accepted)
         .inspect_err(|_| report.lines.iter().for_each(|line| note(line)))?;
     if let Some(twice) = twice {
         let drop = Command::tailer("drop").option("--give-up-undelivered", ctx.slot_name());

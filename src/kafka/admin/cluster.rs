@@ -296,10 +296,7 @@ impl Cluster {
             [first, ..] if topics.iter().all(durability::uses_defaults) => {
                 self.topic_defaults(first.name).await?
             }
-            _ => None,
-        };
-        let Some(defaults) = defaults else {
-            return self.request_creation(topics, mode).await;
+            _ => return self.request_creation(topics, mode).await,
         };
         let raised = Vec::from_iter(topics.iter().map(|topic| defaults.raise(topic)));
         let mut answers = self.request_creation(&raised, mode).await?;
@@ -312,7 +309,7 @@ impl Cluster {
                 _ if defaults.are_known() => continue,
                 _ => "the brokers do not report their defaults, which needs the DescribeConfigs ACL on the cluster, so the new topic might lack three replicas or min.insync.replicas=2".to_owned(),
             };
-            if answer.is_ok() && mode == CreateMode::Create {
+            if answer.is_ok() && mode == CreateMode::Create && !defaults.has_one_broker() {
                 tracing::warn!(
                     topic = topic.name,
                     "{warning}; `outbox-tailer check` tests its replication"
@@ -322,9 +319,8 @@ impl Cluster {
         Ok(answers)
     }
 
-    /// Returns the cluster's defaults, or `None` if it has too few brokers to raise them. Naming a
-    /// `topic` keeps the metadata response small.
-    async fn topic_defaults(&self, topic: &str) -> Result<Option<TopicDefaults>> {
+    /// Returns the cluster's defaults. Naming a `topic` keeps the metadata response small.
+    async fn topic_defaults(&self, topic: &str) -> Result<TopicDefaults> {
         let client = get_or_create(&self.client, || metadata::connect(&self.kafka))?.clone();
         let (topic, timeout) = (topic.to_owned(), self.timeout);
         let brokers = blocking("lists the brokers", move || {
@@ -336,9 +332,6 @@ impl Cluster {
             Ok::<_, Error>(ids)
         });
         let brokers = brokers.await??;
-        if !durability::are_enough(brokers.len()) {
-            return Ok(None);
-        }
         let options = AdminOptions::new().request_timeout(Some(timeout));
         let broker = [ResourceSpecifier::Broker(brokers[0])];
         let settings = match self
@@ -354,7 +347,7 @@ impl Cluster {
                 return Err(Error::transient(message).with_source(e));
             }
         };
-        Ok(Some(TopicDefaults::new(brokers.len(), settings.as_ref())))
+        Ok(TopicDefaults::new(brokers.len(), settings.as_ref()))
     }
 
     /// Sends one CreateTopics request.

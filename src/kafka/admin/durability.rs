@@ -8,6 +8,7 @@ const MIN_IN_SYNC: (&str, &str) = ("min.insync.replicas", "2");
 
 /// A cluster's defaults for a topic that does not specify its replication.
 pub(super) struct TopicDefaults {
+    /// Those that are running. Kafka also assigns replicas to a broker that is down.
     brokers: usize,
     /// This and `min_in_sync` are `None` if the broker does not report them.
     replicas: Option<i32>,
@@ -25,6 +26,10 @@ impl TopicDefaults {
         }
     }
 
+    pub(super) fn has_one_broker(&self) -> bool {
+        self.brokers == 1
+    }
+
     pub(super) fn are_known(&self) -> bool {
         self.replicas.is_some()
     }
@@ -35,7 +40,7 @@ impl TopicDefaults {
         // A known default is requested explicitly, because a separate controller applies its own.
         let replicas = match self.replicas {
             Some(default) => default.max(REPLICAS),
-            None if self.brokers == REPLICAS as usize => REPLICAS,
+            None if self.brokers <= REPLICAS as usize => REPLICAS,
             None => -1,
         };
         let mut config = topic.config.clone();
@@ -47,11 +52,6 @@ impl TopicDefaults {
             ..NewTopic::new(topic.name, topic.num_partitions, Fixed(replicas))
         }
     }
-}
-
-/// Returns whether this many brokers can hold a raised topic.
-pub(super) fn are_enough(brokers: usize) -> bool {
-    brokers >= REPLICAS as usize
 }
 
 /// Returns whether the topic specifies neither its replicas nor how many must be in sync.
@@ -79,6 +79,7 @@ mod tests {
             (replicas, topic.config == [MIN_IN_SYNC])
         };
         assert_eq!(raised(3, Some(1), Some(1)), (3, true));
+        assert_eq!(raised(2, Some(1), Some(1)), (3, true));
         assert_eq!(raised(6, Some(5), Some(1)), (5, true));
         assert_eq!(raised(6, Some(2), Some(3)), (3, false));
         assert_eq!(raised(3, Some(1), None), (3, false));

@@ -123,7 +123,7 @@ pub(super) async fn cutover(
             None => format!("NOT ({backlog})"),
         };
         let tables = vec![PublishedTable::new(table, &delivered)];
-        unrecorded_ids = preflight::records(ctx, tables, setup.accept_differences)
+        unrecorded_ids = preflight::records(ctx, tables, &setup.accepted)
             .await?
             .unrecorded;
         note(cautions::SECOND_PRODUCER);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use super::{cautions, drain::begin};
-use crate::config::{TableConfig, WitnessConfig};
+use crate::config::{TableConfig, WitnessConfig, accept::Accepted};
 use crate::core::quote;
 use crate::core::{Diagnostic, Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
@@ -60,17 +60,16 @@ pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
 pub(super) async fn records(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
-    is_accepted: bool,
+    accepted: &Accepted,
 ) -> Result<predecessor::Review> {
     check_topic_count(ctx.config, &topics_of_rows(ctx.client(), ctx.config).await?)?;
-    let review = predecessor::review(ctx, tables, None, is_accepted).await?;
+    let review = predecessor::review(ctx, tables, None, accepted).await?;
     review
         .report
         .lines
         .iter()
         .for_each(|line| closing_note(line));
-    let found = differences::before_takeover(ctx, &review.report).await?;
-    differences::refuse(&found, is_accepted)?;
+    differences::refuse(&review.report.differences, accepted)?;
     Ok(review)
 }
 
@@ -80,7 +79,7 @@ pub(super) async fn rows_and_records(
     ctx: &Context<'_>,
     tables: &[CutoverTable],
     drain: bool,
-    is_accepted: bool,
+    accepted: &Accepted,
 ) -> Result<predecessor::Review> {
     let mut published = Vec::new();
     for table in tables {
@@ -98,9 +97,9 @@ pub(super) async fn rows_and_records(
         polled.backlog = Some(request.read_all(ctx.config, ctx.client()).await?);
         published.push(polled);
     }
-    let review = records(ctx, published, is_accepted).await?;
+    let review = records(ctx, published, accepted).await?;
     if drain {
-        differences::refuse(&review.stuck, is_accepted)?;
+        differences::refuse(&review.stuck_rows(), accepted)?;
     } else if !review.stuck.is_empty() {
         let causes = Vec::from_iter(review.stuck.iter().map(Diagnostic::cause));
         let publish =

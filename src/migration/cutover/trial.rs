@@ -1,6 +1,6 @@
 //! Tests that the application can still insert once the cutover trigger exists.
 //!
-//! A stored event is deleted and inserted again as a pending one, first without the trigger and then with it, each time in
+//! A stored event, if possible a delivered one, is deleted and inserted again as a pending one, first without the trigger and then with it, each time in
 //! a subtransaction that is rolled back. If only the second INSERT fails, the trigger is the cause. The server's
 //! statistics count these deletes all the same: see [`crate::state::rows::deletes`].
 
@@ -146,8 +146,17 @@ async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option
     };
     let values = Vec::from_iter(names.iter().map(value)).join(", ");
     let columns = Vec::from_iter(names.iter().map(|name| escape_identifier(name))).join(", ");
-    let any = ("true", STATEMENT_TIMEOUT_MS);
-    for (condition, timeout_ms) in [(&*target.is_pending(), SEARCH_TIMEOUT_MS), any, any] {
+    let (is_delivered, is_pending) = (target.is_delivered(), target.is_pending());
+    let (delivered, any) = (&*is_delivered, ("true", STATEMENT_TIMEOUT_MS));
+    for (condition, timeout_ms) in [
+        (delivered, STATEMENT_TIMEOUT_MS),
+        (&is_pending, SEARCH_TIMEOUT_MS),
+        any,
+        any,
+    ] {
+        if condition != delivered && !lock_out_pollers(client, table).await? {
+            break;
+        }
         let find = format!(
             "SELECT tableoid, ctid, ROW(r.*) FROM {table} r WHERE {condition} LIMIT 1 FOR UPDATE SKIP LOCKED"
         );
@@ -198,6 +207,23 @@ async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option
         }
     }
     Ok(None)
+}
+
+/// Makes the pollers wait until the transaction ends. One that uses SKIP LOCKED would otherwise pass over
+/// the locked row, and send later events of its key first. Returns `false` if a poller has rows locked.
+async fn lock_out_pollers(client: &Client, table: &str) -> Result<bool> {
+    let usual: String = client.one(TEST_TRIGGER, "SHOW lock_timeout", &[]).await?;
+    let lock = format!(
+        "SAVEPOINT pollers; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; LOCK TABLE {table} IN EXCLUSIVE MODE;
+         SET LOCAL lock_timeout = {}; RELEASE pollers",
+        escape_literal(&usual)
+    );
+    let is_locked = client.batch_execute(&lock).await.is_ok();
+    if !is_locked {
+        let undo = "ROLLBACK TO pollers; RELEASE pollers";
+        client.script(TEST_TRIGGER, undo).await?;
+    }
+    Ok(is_locked)
 }
 
 /// Runs statements, including their deferred constraints, in a subtransaction and rolls it back.
@@ -257,7 +283,7 @@ async fn check_untested(client: &Client, target: &CutoverTable) -> Result<()> {
                 .because(format!(
                     "{dependent}, and the table has no event with which an INSERT could be tested"
                 ))
-                .with_hint("try again while an event is pending"),
+                .with_hint("try again once the table has an event, and no poller holds one locked"),
         );
     }
     // `tgtype` (pg_trigger.h): 2 is BEFORE, 4 is INSERT.

@@ -22,7 +22,7 @@ static DUE_TIME: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 /// The number of pages that are searched for a row that was meant for later.
-const SAMPLED_PAGES: i64 = 1_000;
+pub(crate) const SAMPLED_PAGES: i64 = 1_000;
 /// Fewer rows do not show that an application schedules nothing.
 const ROWS_MIN: u32 = 20;
 
@@ -85,10 +85,59 @@ pub(crate) struct Signs {
     /// A setting would recognize the rows, and end the warning.
     pub warnings: Vec<Diagnostic>,
     /// No setting would, so only the application's author can judge these.
-    pub notes: Vec<Diagnostic>,
+    pub due_times: Vec<DueTime>,
+}
+
+/// A column whose name suggests a due time, and that every row has a value in.
+pub(crate) struct DueTime {
+    pub table: TableConfig,
+    pub column: Column,
+}
+
+const INSERT_WHEN_DUE: &str =
+    "have the application insert each event only once it is due, because no setting compares times";
+
+impl DueTime {
+    /// Returns the SQL condition that a due time follows a row's creation. One can come from the
+    /// application's clock, and the other from the server's.
+    pub(crate) fn is_later(due: &str, created: &str) -> String {
+        format!("{due} > {created} + interval '5 s'")
+    }
+
+    pub(crate) fn note(&self) -> Diagnostic {
+        might_delay(&self.table)
+            .with_detail(suggests_due_time(&self.column))
+            .with_hint("if only the pollers' retries move it into the future, nothing needs doing")
+            .with_hint(format!("otherwise {INSERT_WHEN_DUE}"))
+    }
+
+    /// Describes the column once rows have shown that the application sets it.
+    pub(crate) fn scheduled(&self) -> Diagnostic {
+        let (table, column) = (self.table.name(), &self.column.name);
+        Diagnostic::new(format!(
+            "table {table} has rows whose {column:?} is later than their creation, without a retry"
+        ))
+        .with_detail("the worker would publish such a row immediately")
+        .with_hint(INSERT_WHEN_DUE)
+    }
+}
+
+fn might_delay(table: &TableConfig) -> Diagnostic {
+    Diagnostic::new(format!(
+        "table {} might hold rows that are meant for later, which the worker would publish immediately",
+        table.name()
+    ))
+}
+
+fn suggests_due_time(column: &Column) -> String {
+    format!("column {:?} suggests a due time", column.name)
 }
 
 impl Signs {
+    pub(crate) fn notes(&self) -> impl Iterator<Item = Diagnostic> {
+        self.due_times.iter().map(DueTime::note)
+    }
+
     pub(crate) async fn read(client: &impl Query, config: &Config) -> Result<Self> {
         let columns = read_all_columns(client, &config.tables).await?;
         let mut signs = Signs::default();
@@ -112,10 +161,7 @@ impl Signs {
     /// `due` is a column that might hold a due time.
     fn add(&mut self, table: &TableConfig, columns: &[Column], due: Option<&Column>) {
         const ROW_FILTER: &str = "or, unless you need cutover, leave those rows out with a row filter (see docs/frameworks.md)";
-        let fact = Diagnostic::new(format!(
-            "table {} might hold rows that are meant for later, which the worker would publish immediately",
-            table.name()
-        ));
+        let fact = might_delay(table);
         let has = |name: &str| columns.iter().any(|column| column.name == name);
         let delayed = table.delayed.as_ref().map(|delayed| &delayed.column);
         if has("StatusName") && has("ExpiresAt") && has("Content") {
@@ -139,7 +185,7 @@ impl Signs {
             self.warnings.push(warning.with_hint(ROW_FILTER));
         } else if let Some(due) = due {
             let name = &due.name;
-            let fact = fact.with_detail(format!("column {name:?} suggests a due time"));
+            let fact = fact.with_detail(suggests_due_time(due));
             // `delayed` compares no times: it would stop every row that has one.
             if due.optional && !has_default(due) {
                 let warning = fact.with_hint(format!(
@@ -147,10 +193,10 @@ impl Signs {
                 ));
                 self.warnings.push(warning.with_hint(ROW_FILTER));
             } else {
-                let note = fact
-                    .with_hint("if only the pollers' retries move it into the future, nothing needs doing")
-                    .with_hint("otherwise have the application insert each event only once it is due, because no setting compares times");
-                self.notes.push(note);
+                self.due_times.push(DueTime {
+                    table: table.clone(),
+                    column: due.clone(),
+                });
             }
         }
     }
@@ -171,11 +217,10 @@ async fn delays_nothing(
     let created = creation_time(columns, &table.timestamp, &due.name);
     let time = escape_identifier(&due.name);
     let is_later = match created.filter(|created| created.type_oid == due.type_oid) {
-        // One time can come from the application's clock, and the other from the server's.
-        Some(created) => format!(
-            "{time} IS NOT NULL AND ({time} <= {} + interval '5 s') IS NOT TRUE",
-            escape_identifier(&created.name)
-        ),
+        Some(created) => {
+            let is_later = DueTime::is_later(&time, &escape_identifier(&created.name));
+            format!("{time} IS NOT NULL AND ({is_later}) IS NOT FALSE")
+        }
         None => format!("{time} IS NOT NULL"),
     };
     let pages = table_sample::clause(client, table, SAMPLED_PAGES).await?;

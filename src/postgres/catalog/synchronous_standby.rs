@@ -16,7 +16,8 @@ pub(crate) const NAMES_SQL: &str = "current_setting('synchronous_standby_names')
 /// Returns whether a value of `synchronous_standby_names` contains the worker's application name or
 /// `*`.
 pub(crate) fn matches_worker(names: &str) -> bool {
-    names.split([',', '(', ')', ' ']).any(|name| {
+    let is_separator = |c: char| c.is_whitespace() || ",()".contains(c);
+    names.split(is_separator).any(|name| {
         let name = name.trim_matches('"');
         name == "*" || name.eq_ignore_ascii_case(APPLICATION_NAME)
     })
@@ -54,6 +55,7 @@ mod tests {
             "*",
             "\"*\"",
             "FIRST 1 (a, *)",
+            "a,\t*",
             "ANY 2 (a,\"Outbox-Tailer\", b)",
             "outbox-tailer",
         ] {

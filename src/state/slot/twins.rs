@@ -15,7 +15,7 @@ pub(crate) async fn refuse(client: &impl Query, config: &Config, now: &Descripto
         return Ok(());
     };
     let accept =
-        "if the second slot is intended, as for another Kafka cluster, add --accept-differences";
+        "if the second slot is intended, as for another Kafka cluster, add --accept second-slot";
     Err(Error::new(ErrorKind::Usage, twin.with_hint(accept)))
 }
 

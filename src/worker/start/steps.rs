@@ -278,10 +278,8 @@ impl<'a> Steps<'a> {
         let accepted = publication::check(client, config, row, self.carry).await?;
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
-        let delayed::Signs {
-            mut warnings,
-            mut notes,
-        } = delayed::Signs::read(client, config).await?;
+        let signs = delayed::Signs::read(client, config).await?;
+        let (mut notes, mut warnings) = (Vec::from_iter(signs.notes()), signs.warnings);
         warnings.extend(overwritten_delayed_values(client, &config.tables).await?);
         warnings.extend(unsuitable_types(client, &config.tables).await?);
         let is_first_session = self.carry.status.lock().sessions == 0;

@@ -747,3 +747,25 @@ fn a_large_foreign_message_and_a_large_expanded_row_fit_into_memory() {
     assert!(more < 8 * 6_000_000, "{more}");
     worker.stop();
 }
+
+#[apply(test)]
+#[before_release]
+fn the_steps_of_a_handover_take_restricted_messages_through_pg_upgrade() {
+    let mut env = env_on(Arc::new(Postgres::start_version("16", &[])), &[PREFIX]);
+    env.exempt(POSITIONS, "the server is replaced");
+    init(&env);
+    let mut worker = env.start_streaming();
+    let sealed = env.run_ok(&["handover", "--seal", "--wait", "100"]);
+    worker.stop();
+    let mut quoted = sealed.stderr.split('`');
+    let undo = quoted.find(|text| text.starts_with("GRANT"));
+    env.sql(undo.expect(&sealed.stderr));
+    env.postgres.stop("fast");
+    let upgraded = Postgres::upgraded(&env.postgres, &[]);
+    env.move_to(Arc::new(upgraded));
+
+    let accept = ["handover", "--accept", "--abandon-messages"];
+    env.assert_usage_error(&accept, &["REVOKE"]);
+    env.sql(RESTRICT_MESSAGES);
+    env.run_ok(&accept);
+}

@@ -206,6 +206,11 @@ fn new_topics_get_three_replicas_on_three_brokers() {
         assert_eq!(replication, [events, (3, 2), (3, 2)], "{log}");
         assert!(!log.contains("defaults"), "{log}");
     }
+
+    cluster[2].stop("TERM");
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
+    let (replication, log) = create_topics(&mut env, "partitions = 2");
+    assert_eq!(replication, [(3, 2); 3], "{log}");
 }
 
 /// The one broker is listed three times, and so rejects three replicas.

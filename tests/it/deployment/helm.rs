@@ -298,6 +298,9 @@ fn values_that_would_share_a_slot_or_expose_a_credential_are_rejected() {
     rejects("/init/args/0", &|values| {
         values["streams"][0]["init"] = json!({ "args": ["--start-over"] });
     });
+    rejects("/init/args/0", &|values| {
+        values["streams"][0]["init"] = json!({ "args": ["--accept", "records"] });
+    });
     rejects("would take over while the poller runs", &|values| {
         values["defaults"]["config"]["worker"]["wait_for_takeover"] = json!(true);
         values["streams"][0]["init"] = json!({ "args": ["--publish-existing"] });

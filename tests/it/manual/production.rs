@@ -98,7 +98,7 @@ pub(super) fn follow(stage: &mut ManualEnv, parts: Vec<PagePart>) -> toml::Table
                     stage.run_and_compare(&step, &mut [(pending, &mut poll)]);
                     if step.command.ends_with("--dry-run") {
                         let printed = stage.printed("output");
-                        let remedies = ["\"crc32\"", "--accept-differences"];
+                        let remedies = ["\"crc32\"", "--accept moved-keys"];
                         assert!(remedies.iter().all(|it| printed.contains(it)), "{printed}");
                         let kafka = config["kafka"].as_table_mut().unwrap();
                         kafka.insert("partitioner".into(), "crc32".into());

@@ -726,7 +726,7 @@ fn a_row_that_only_debezium_can_publish_is_a_difference() {
         "ALTER TABLE outbox_event ALTER order_id DROP NOT NULL;
          UPDATE outbox_event SET order_id = NULL WHERE revision = 2",
     );
-    let refused = env.assert_usage_error(&["adopt", &connector], &["--accept-differences"]);
+    let refused = env.assert_usage_error(&["adopt", &connector], &["--accept records"]);
     assert!(refused.stdout.contains(": 1 differs"), "{refused:#?}");
     let accepted = env.run_ok(&["adopt", &connector, "--dry-run", "--accept-differences"]);
     let difference = accepted.stdout.lines().nth_back(1).unwrap();
@@ -844,10 +844,8 @@ fn an_outbox_that_also_receives_heartbeats_is_not_left_out() {
     let printed = translate(&std::fs::read_to_string(&connector).unwrap()).stdout;
     assert!(printed.contains("table = \"public.billing\""), "{printed}");
     assert!(printed.contains("public.beats: not needed"), "{printed}");
-    let refused = env.assert_usage_error(
-        &["adopt", &connector, "--wait", "1"],
-        &["--accept-differences"],
-    );
+    let refused =
+        env.assert_usage_error(&["adopt", &connector, "--wait", "1"], &["--accept records"]);
     assert!(
         refused
             .stdout

@@ -476,7 +476,7 @@ fn rows_without_a_record_are_a_difference_unless_retention_explains_them() {
         accepted.stdout.starts_with("DIFFERENT")
             && accepted
                 .stdout
-                .contains("--accept-differences --column sent_at"),
+                .contains("--accept rows-without-record --column sent_at"),
         "{accepted:#?}"
     );
     let cutover = ["cutover", "--column", "sent_at", "--dry-run"];

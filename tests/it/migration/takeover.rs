@@ -119,7 +119,7 @@ fn refused(env: &mut TestEnv, arguments: &[&str]) -> String {
     let before = env.inventory();
     let output = env.run_retrying_timeouts(arguments);
     assert!(
-        output.code == Some(2) && output.stderr.contains(ACCEPT),
+        output.code == Some(2) && output.stderr.contains("--accept "),
         "{output:#?}"
     );
     assert_eq!(env.inventory(), before);

@@ -197,7 +197,7 @@ fn a_missing_payload_member_and_ignored_prefixes_are_reported() {
         "[[outbox]]\ntable = 'event'\npreset = 'debezium-router'\ntopic = '@'\npayload = 'body'
 missing_columns = 'ignore'
          members.body = { column = 'payload', path = ['event', 'data'], type = 'json' }
-         [[outbox]]\nprefix = 'app_*'\ntopic = '@'\nmissing_columns = 'ignore'",
+         [[outbox]]\nprefix = 'app_%'\ntopic = '@'\nmissing_columns = 'ignore'",
     );
     env.sql(RESTRICT_MESSAGES);
     // The last two rows are deliberate tombstones.
@@ -214,7 +214,7 @@ missing_columns = 'ignore'
     let mut worker = env.start_streaming();
     env.sql(&format!(
         r#"{rows} INSERT INTO event (payload) VALUES ('{{"event": {{"data": 1}}}}');
-           SELECT pg_logical_emit_message(true, 'app_*', '{{"id": 1, "aggregateid": 1, "Payload": 1}}');
+           SELECT pg_logical_emit_message(true, 'app_%', '{{"id": 1, "aggregateid": 1, "Payload": 1}}');
            SELECT pg_logical_emit_message(true, prefix, '') FROM unnest('{{app_order,app_order,outbox-tailer}}'::text[]) prefix;
            SELECT pg_logical_emit_message(true, 'other' || n, '') FROM generate_series(1, 30) n"#
     ));
@@ -225,6 +225,6 @@ missing_columns = 'ignore'
     assert_eq!(worker.logged("payload member is missing").len(), 2);
     assert_eq!(worker.logged("is not configured").len(), 10);
     assert_eq!(warning(&env, "missing_payload"), "", "one row has it");
-    assert!(warning(&env, "ignored_prefix").contains("app_*"));
+    assert!(warning(&env, "ignored_prefix").contains("app_%"));
     worker.stop();
 }

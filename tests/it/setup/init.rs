@@ -1297,3 +1297,30 @@ fn a_dead_letter_topic_that_appears_during_init_is_accepted() {
     env.run_ok(&["init"]);
     assert!(created.is_raised());
 }
+
+#[apply(test)]
+fn tables_that_would_share_ids_on_a_topic_are_refused() {
+    let mut env = TestEnv::new();
+    env.sql(
+        "CREATE TABLE orders (id bigserial PRIMARY KEY, aggregateid text NOT NULL, type text, payload text);
+         CREATE TABLE refunds (id bigserial PRIMARY KEY, aggregateid text NOT NULL, type text, payload text)",
+    );
+    let topic = env.topic.name.clone();
+    let both = |more: &str| {
+        let entry = |table| {
+            format!(
+                "[[outbox]]\ntable = '{table}'\npreset = 'debezium-router'\ntopic = '{topic}'\n"
+            )
+        };
+        format!("{}{}{more}", entry("orders"), entry("refunds"))
+    };
+    env.configure(set().outbox(both("")));
+    env.assert_usage_error(&["init"], &["the same id", "--accept shared-ids"]);
+    env.run_ok(&["init", "--dry-run", "--accept", "shared-ids"]);
+
+    env.configure(set().outbox(both("headers = [{ name = 'source', value = 'refunds' }]")));
+    env.run_ok(&["init", "--dry-run"]);
+    env.configure(set().outbox(both("")));
+    env.sql("ALTER TABLE refunds ALTER id SET DEFAULT nextval('orders_id_seq'); DROP SEQUENCE refunds_id_seq");
+    env.run_ok(&["init", "--dry-run"]);
+}

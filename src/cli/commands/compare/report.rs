@@ -5,6 +5,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::config::accept::Acceptable;
 use crate::core::{Step, quote::visible};
 use crate::migration::steps::describe;
 use crate::output::Report;
@@ -54,6 +55,9 @@ pub(super) struct CompareReport {
     pub choices: Vec<String>,
     /// The lines of the comparison.
     pub messages: Vec<String>,
+    /// The number of `choices` that `--accept other-rows` settles.
+    #[serde(skip)]
+    other_rows: usize,
     /// Whether an open setting might be the cause of a difference.
     #[serde(skip)]
     has_open_settings: bool,
@@ -67,9 +71,12 @@ impl CompareReport {
         let Survey {
             comparison, report, ..
         } = survey;
+        let (other_rows, noticed): (Vec<_>, Vec<_>) =
+            (report.differences.iter()).partition(|it| it.name == Acceptable::OtherRows);
+        let other_rows = other_rows.iter().map(|it| it.diagnostic.to_string());
         let verdict = if comparison.compared() == 0 {
             Verdict::NotCompared
-        } else if comparison.is_noticeable() || report.noticed.is_some() {
+        } else if comparison.is_noticeable() || !noticed.is_empty() {
             Verdict::Different
         } else if comparison.differences.is_empty() {
             Verdict::Equal
@@ -108,8 +115,13 @@ impl CompareReport {
             poller: None,
             steps: Vec::new(),
             alternatives: Vec::new(),
-            choices: survey.choices.iter().cloned().chain(uncompared).collect(),
+            choices: [
+                &survey.choices[..],
+                &Vec::from_iter(uncompared.chain(other_rows)),
+            ]
+            .concat(),
             messages: report.lines.clone(),
+            other_rows: report.differences.len() - noticed.len(),
             has_open_settings: !survey.choices.is_empty(),
             withholds_takeover: false,
         }
@@ -122,15 +134,22 @@ impl CompareReport {
         }
     }
 
-    /// Replaces the steps of the takeover with the two ways to get them.
-    pub(super) fn withhold_steps(&mut self) {
+    /// Returns whether anything is open that has no name of its own for `--accept`.
+    pub(super) fn has_open_choices(&self) -> bool {
+        self.verdict == Verdict::NotCompared || self.choices.len() > self.other_rows
+    }
+
+    /// Replaces the steps of the takeover with the two ways to get them. `options` accept what is open.
+    pub(super) fn withhold_steps(&mut self, options: &str) {
         let resolve = match self.verdict {
             Verdict::NotCompared => "run this command again while the poller publishes events",
             _ => {
                 "resolve the warnings and open choices in the configuration, and compare that file, with --config and without --table"
             }
         };
-        let accept = "or, if you have checked that consumers tolerate all of that, add --accept-differences to print the steps";
+        let accept = format!(
+            "or, if you have checked that consumers tolerate all of that, add {options} to print the steps"
+        );
         self.steps = vec![Step::new(resolve), Step::new(accept).lossy()];
         self.withholds_takeover = true;
     }

@@ -99,26 +99,53 @@ fn a_newest_row_with_signs_of_failure_is_passed_over_and_the_steps_leave_it() {
     let mut shop = delivered(poller, 30);
     shop.env.sql(&shop.insert_sql(3));
     shop.env.sql("UPDATE outbox SET abandoned_at = now() WHERE id = 31; UPDATE outbox SET attempts = 5 WHERE id = 32");
-    let says = [
-        "1 pending, 2 passed over",
-        "--accept-differences --leave-unpublished",
-    ];
-    assert_prints(&shop.compare(&["--accept-differences"]), 6, &says);
+    let says = ["1 pending, 2 passed over", "--leave-unpublished"];
+    let steps = shop.compare(&["--accept", "open-choices"]);
+    assert_prints(&steps, 6, &says);
+    let ready = shop.compare(&["--leave-unpublished", "id IN (31, 32)"]);
+    assert_prints(&ready, 0, &["--leave-unpublished 'id IN (31, 32)'"]);
+    for printed in [steps.stdout, ready.stdout] {
+        assert!(!printed.contains("--accept"), "{printed}");
+    }
 }
 
 #[apply(test)]
-fn a_due_time_that_no_setting_can_honour_is_an_open_choice() {
+fn a_row_that_was_scheduled_without_a_retry_stops_the_takeover() {
     let poller = Poller {
-        columns: "id bigserial PRIMARY KEY, sent_at timestamptz, available_at timestamptz NOT NULL DEFAULT now()",
+        columns: "id bigserial PRIMARY KEY, sent_at timestamptz, available_at timestamptz NOT NULL DEFAULT now(),
+                  attempts int NOT NULL DEFAULT 0",
         ..PLAIN
     };
     let mut shop = delivered(poller, 30);
-    shop.env.sql("UPDATE outbox SET available_at = created_at + CASE id WHEN 3 THEN interval '1 min' ELSE '0' END");
-    assert_prints(
-        &shop.compare(&[]),
-        6,
-        &["open: table public.outbox might hold rows"],
+    shop.env.sql(
+        "UPDATE outbox SET created_at = created_at - interval '1 min', attempts = 1 WHERE id = 3",
     );
+    let note = "note: table public.outbox might hold rows";
+    assert_prints(&shop.compare(&[]), 0, &[note]);
+    shop.env.run_ok(&cutover(&["--dry-run"]));
+
+    shop.env.sql("UPDATE outbox SET attempts = 0");
+    assert_prints(&shop.compare(&[]), 3, &["--accept scheduled-rows"]);
+    let other = cutover(&["--accept", "records"]);
+    assert_refuses(
+        &shop.env,
+        &other,
+        &["available_at", "--accept scheduled-rows"],
+    );
+    shop.env.run_ok(&cutover(&["--accept", "scheduled-rows"]));
+}
+
+#[apply(test)]
+fn compare_reads_partitions_with_the_privilege_on_their_table() {
+    let mut shop = Shop::new(PLAIN);
+    let reader = format!("reader_{}", shop.env.database);
+    shop.env.sql(&format!(
+        "ALTER TABLE outbox RENAME TO part; REVOKE ALL ON part FROM {reader};
+         CREATE TABLE outbox (LIKE part INCLUDING ALL) PARTITION BY RANGE (id);
+         ALTER TABLE outbox ATTACH PARTITION part DEFAULT; GRANT SELECT ON outbox TO {reader}"
+    ));
+    shop.deliver(30);
+    assert_prints(&shop.compare(&[]), 0, &["30 delivered with a record"]);
 }
 
 #[apply(test)]

@@ -245,3 +245,28 @@ fn the_refusals_name_the_path_for_pollers_that_delete_their_rows() {
         env.assert_usage_error(&[command], &[advice, "--publish-existing"]);
     }
 }
+
+/// A poller with SKIP LOCKED would pass over such a row, and send later events of its key first.
+#[apply(test)]
+fn the_test_insert_locks_a_pending_row_only_while_pollers_wait() {
+    let mut env = env();
+    // A sequence keeps its count after a rollback.
+    env.sql(
+        "CREATE SEQUENCE deleted; CREATE SEQUENCE skippable;
+         CREATE FUNCTION watch() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+           PERFORM nextval('deleted');
+           IF OLD.published_at IS NULL AND NOT EXISTS (
+             SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = TG_RELID AND mode = 'ExclusiveLock')
+           THEN PERFORM nextval('skippable'); END IF;
+           RETURN OLD;
+         END $$;
+         CREATE TRIGGER watch BEFORE DELETE ON outbox_event FOR EACH ROW EXECUTE FUNCTION watch()",
+    );
+    let delivered = "INSERT INTO outbox_event (order_id, published_at) VALUES (2, now())";
+    for insert in [INSERT, delivered] {
+        env.sql(&format!("{insert}; ALTER SEQUENCE deleted RESTART"));
+        env.run_ok(&["cutover", "--no-flag", "--drain", "--dry-run"]);
+        assert!(env.value::<bool>("SELECT is_called FROM deleted"));
+        assert!(!env.value::<bool>("SELECT is_called FROM skippable"));
+    }
+}

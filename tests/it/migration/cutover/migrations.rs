@@ -241,7 +241,7 @@ fn a_second_slot_for_the_same_table_and_topic_is_refused() {
     env.slot += "_chart";
     env.publication += "_chart";
     env.write_config();
-    env.assert_usage_error(&["init", "--from-now"], &[&first, "--accept-differences"]);
+    env.assert_usage_error(&["init", "--from-now"], &[&first, "--accept second-slot"]);
     let advice = finding(&env, "init", "not_set_up").unwrap();
     assert!(
         fix_of(&advice).starts_with("to continue that stream"),

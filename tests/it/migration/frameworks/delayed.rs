@@ -455,7 +455,9 @@ fn delayed_is_advised_only_for_a_due_time_that_can_be_null() {
                 let refused = env.run_retrying_timeouts(command);
                 let error = refused.stderr.lines().last().unwrap_or_default();
                 assert!(
-                    refused.code == Some(2) && error.contains(setting) && error.contains(ACCEPT),
+                    refused.code == Some(2)
+                        && error.contains(setting)
+                        && error.contains("--accept delayed-rows"),
                     "{refused:#?}"
                 );
             }

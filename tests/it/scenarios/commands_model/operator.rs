@@ -305,7 +305,9 @@ impl History<'_> {
         } else if offers("--allow-rollback") {
             (self.is_settling || self.serial.is_multiple_of(2))
                 .then(|| "--allow-rollback".to_owned())
-        } else if offers("--accept-differences") {
+        } else if offers("--accept shared-ids") {
+            Some("--accept shared-ids".to_owned())
+        } else if question.contains("add --accept ") && !line.contains("--accept-differences") {
             Some("--accept-differences".to_owned())
         } else if command.is_advised && question.contains(" (detached") {
             None // the first choice is to attach the partition
@@ -335,6 +337,7 @@ impl History<'_> {
         let has = |wanted| self.schema.has(wanted);
         match option {
             "--allow-rollback" => has(Trait::Compacted),
+            "--accept shared-ids" => has(Trait::Sequences) && self.topics.len() == 1,
             "--accept-differences" => has(Trait::Pollers),
             "--accept-deleted-rows" => REMOVE_ROWS.iter().any(|it| self.taken.contains(it)),
             // A record proves nothing if its id can be another event's, and its absence if it can be gone.
