@@ -41,7 +41,7 @@ impl ListedEvents {
 
     /// Returns the SQL condition for the rows of a table that have such an entry.
     pub(super) fn rows(&self, recheck: Recheck, table: &StoredTable) -> String {
-        let key = Some(&*table.key).filter(|_| !self.is_rekeyed(table.oid));
+        let key = (!self.is_rekeyed(table.oid)).then_some(&*table.key);
         recheck.rows(&self.name, table.oid, &table.id, key)
     }
 }

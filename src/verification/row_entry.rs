@@ -35,6 +35,7 @@ pub(super) struct RowEntry {
     pub standing: u32,
 }
 
+#[derive(Clone, Copy)]
 pub(super) enum RowFlag {
     HasKey,
     Selected,

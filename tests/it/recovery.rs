@@ -829,7 +829,7 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
         )
     };
     env.configure(set().outbox(outbox("orders") + &outbox("invoices")));
-    env.init();
+    env.init_with(&["--accept", "shared-ids"]);
     let insert = |table: &str, rows: i64| {
         format!(
             "INSERT INTO {table} (aggregateid) SELECT '{table} ' || n % 3 FROM generate_series(1, {rows}) n"

@@ -56,13 +56,15 @@ pub(crate) struct DeleteCount {
 
 /// Returns a query for the [`DeleteCount`] of the `tables`, which are a query for OIDs. It locks none of them.
 pub(super) fn count_sql(tables: &str) -> String {
-    // A command whose role may not write notes has only its audit record.
+    // Each note is looked up by its whole name, because a scan would visit the table's dead rows. A command
+    // whose role may not write notes has only its audit record.
     with_keys!(PruneDetail { rows, is_noted } =>
         "WITH RECURSIVE root (oid) AS ({tables}),
          tree (oid) AS (SELECT oid FROM root UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid),
          pruned (rows, at) AS (
-           SELECT split_part(slot, '/', 4)::bigint, taken_at FROM outbox_tailer.watermark
-           WHERE split_part(slot, '/', 2) = '{kind}' AND split_part(slot, '/', 3) IN (SELECT oid::text FROM tree)
+           SELECT note.* FROM outbox_tailer.position p, tree, LATERAL (
+             SELECT (lsn - '0/0')::bigint, taken_at FROM outbox_tailer.watermark
+             WHERE slot = p.slot || '/{kind}/' || tree.oid || '/' ORDER BY lsn DESC LIMIT 1) note
            UNION ALL SELECT (detail->>'{rows}')::bigint, at FROM outbox_tailer.audit
            WHERE action = 'prune' AND detail->'{is_noted}' IS DISTINCT FROM 'true')
          SELECT jsonb_build_object(
@@ -124,11 +126,11 @@ pub(crate) async fn record_pruning(
     rows: i64,
 ) -> Result<()> {
     let sql = "WITH earlier AS (
-                 DELETE FROM outbox_tailer.watermark WHERE CASE WHEN starts_with(slot, $1) THEN
+                 DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND CASE WHEN starts_with(slot, $1) THEN
                    split_part(slot, '/', 3)::oid = $2 OR NOT EXISTS (SELECT FROM pg_class WHERE oid = split_part(slot, '/', 3)::oid) END
-                 RETURNING split_part(slot, '/', 3)::oid AS heap, split_part(slot, '/', 4)::bigint AS rows)
+                 RETURNING split_part(slot, '/', 3)::oid AS heap, lsn)
                INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
-               SELECT $1 || $2::oid::text || '/' || (coalesce(max(rows), 0) + $3), '0/0', '1:1:' FROM earlier WHERE heap = $2";
+               SELECT $1 || $2::oid::text || '/', coalesce(max(lsn), '0/0') + $3::bigint::numeric, '1:1:' FROM earlier WHERE heap = $2";
     let (what, prefix) = (
         NoteKind::Pruned.what("record"),
         NoteKind::Pruned.prefix(slot),

@@ -43,8 +43,8 @@ fn is_own() -> String {
 /// Records a watermark and returns its LSN. The statement's snapshot is taken before the function
 /// reads the end of the WAL.
 ///
-/// It also notes the [count of deletes](super::deletes), which is read before that LSN. It deletes copies, and thins out old watermarks, so that the interval between two stays near
-/// a twentieth of their age.
+/// It also notes the [count of deletes](super::deletes), which is read before that LSN. It deletes copies,
+/// and thins out old watermarks, so that the interval between two stays near a twentieth of their age.
 pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
     let sql = format!(
         "WITH own AS (SELECT lsn, taken_at FROM outbox_tailer.watermark w WHERE {}),
@@ -58,8 +58,10 @@ pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
          thinned AS (
            DELETE FROM outbox_tailer.watermark
            WHERE slot = $1 AND lsn NOT IN (SELECT lsn FROM kept)
-              OR (starts_with(slot, $2) OR starts_with(slot, $3))
-                 AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept UNION ALL SELECT '{FIRST_COUNT}')),
+              OR starts_with(slot, $2) AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept)),
+         uncounted AS (
+           DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $3)
+             AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept UNION ALL SELECT '{FIRST_COUNT}')),
          taken AS (
            INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
            SELECT $1, pg_current_wal_insert_lsn(), pg_current_snapshot() FROM counted RETURNING lsn, taken_at),

@@ -147,7 +147,7 @@ fn settings(table: &TableConfig) -> [String; 2] {
         &table.embedded_json,
         &table.envelope_schema,
     );
-    let envelope = Some(envelope).filter(|_| !table.envelope.is_empty());
+    let envelope = (!table.envelope.is_empty()).then_some(envelope);
     let headers = (&table.headers, members(&table.headers, None));
     [format!("{payload:?} {envelope:?}"), format!("{headers:?}")]
 }

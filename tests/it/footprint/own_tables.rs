@@ -17,7 +17,7 @@ const PAGES_PER_POSITION_WRITE_MAX: f64 = 100.0;
 const OLD_DEAD_ROWS: u32 = 8 * 3600;
 /// The periodic reads that may visit every dead row. The index serves `starts_with` only from
 /// PostgreSQL 15, and only in collation `C`, which the tests' servers have.
-const WHOLE_READS_ON_14: u32 = 20;
+const WHOLE_READS_ON_14: u32 = 21;
 
 /// The dead rows and the pages read of our other tables, with their indexes, and the position writes.
 const COUNTERS: &str = "

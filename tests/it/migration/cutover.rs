@@ -1303,7 +1303,7 @@ fn a_repeated_cutover_does_not_make_a_later_event_the_pollers() {
     env.configure(set().outbox(entry("outbox_event")));
     env.run_ok(&["cutover"]);
     env.configure(set().outbox(entry("outbox_event") + &entry("second")));
-    env.run_ok(&["init"]);
+    env.run_ok(&["init", "--accept", "shared-ids"]);
     let mut worker = env.start_streaming();
     env.sql(&insert("outbox_event", "first table"));
     env.topic.wait_for_count(1);
