@@ -767,5 +767,9 @@ fn the_steps_of_a_handover_take_restricted_messages_through_pg_upgrade() {
     let accept = ["handover", "--accept", "--abandon-messages"];
     env.assert_usage_error(&accept, &["REVOKE"]);
     env.sql(RESTRICT_MESSAGES);
-    env.run_ok(&accept);
+    let accepted = env.run(&accept);
+    assert!(
+        accepted.stdout.contains("created replication slot"),
+        "{accepted:#?}"
+    );
 }

@@ -335,16 +335,20 @@ impl History<'_> {
             RewriteBeside,
         ];
         let has = |wanted| self.schema.has(wanted);
+        let can_reuse_ids = has(Trait::Sequences) || has(Trait::Revisions);
         match option {
             "--allow-rollback" => has(Trait::Compacted),
             "--accept shared-ids" => has(Trait::Sequences) && self.topics.len() == 1,
-            "--accept-differences" => has(Trait::Pollers),
+            "--accept-differences" => {
+                let lacks_record = |e: &Event| e.row == Row::Stored && e.record != Record::Present;
+                has(Trait::Pollers)
+                    || can_reuse_ids
+                    || self.taken.contains(&ChangeHeaders)
+                    || self.events.iter().any(lacks_record)
+            }
             "--accept-deleted-rows" => REMOVE_ROWS.iter().any(|it| self.taken.contains(it)),
             // A record proves nothing if its id can be another event's, and its absence if it can be gone.
-            _ => {
-                let can_reuse_ids = has(Trait::Sequences) || has(Trait::Revisions);
-                can_reuse_ids || has(Trait::Compacted) || self.may_raise_alarm
-            }
+            _ => can_reuse_ids || has(Trait::Compacted) || self.may_raise_alarm,
         }
     }
 
