@@ -68,6 +68,16 @@ fn no_command_deletes_the_row_of_a_silently_lost_event() {
     check_histories(plan::FIRST_SILENT_LOSS_SEED, 160, 4);
 }
 
+#[apply(test)]
+fn the_generator_draws_silent_losses() {
+    let has_loss = |n: &u64| {
+        let plan = Plan::draw(plan::FIRST_SILENT_LOSS_SEED + n, STEPS_PER_HISTORY);
+        (plan.steps.iter()).any(|step| step.action == plan::Action::AdvanceUnnoticed)
+    };
+    assert!((0..4).filter(has_loss).count() >= 2);
+    assert!((0..100).filter(has_loss).count() > 33);
+}
+
 /// Steps after which the stream has missed two events, although nothing says so.
 const MISS: &str = "Stop Write AdvanceUnnoticed Write";
 

@@ -433,7 +433,10 @@ fn five_hundred_matching_tables_are_added_although_one_has_no_order() {
     assert_eq!(json(&env, &init)["existing_rows"]["published"], 2);
 
     create_tenants(&mut env, 1..501);
-    env.sql("UPDATE tenant_77.outbox SET revision = 1");
+    env.sql(
+        "ALTER TABLE tenant_77.outbox DROP CONSTRAINT outbox_order_id_revision_key;
+         UPDATE tenant_77.outbox SET revision = 1",
+    );
     let began = std::time::Instant::now();
     let partial = env.run(&init);
     println!("adding 499 tables took {:?}", began.elapsed());
