@@ -31,8 +31,9 @@ pub(super) struct WantedLetter {
     /// `None` if any key matches.
     pub key: Option<Vec<u8>>,
     pub earliest_publication_ms: i64,
-    /// Whether the dead letter can be in another topic, which an earlier configuration named.
-    pub may_be_elsewhere: bool,
+    /// Whether the dead letter can be in a topic that an earlier configuration named, or precedes a loss that
+    /// an operator has accepted.
+    pub is_excused: bool,
 }
 
 /// Returns the answer for each row.
@@ -81,8 +82,7 @@ pub(super) async fn search(
                 can_have_left(policies.get(&letter.topic), is_trimmed, age_ms)
             });
             let if_absent =
-                match is_explained || letter.may_be_elsewhere || unreadable.contains(&letter.topic)
-                {
+                match is_explained || letter.is_excused || unreadable.contains(&letter.topic) {
                     true => UNKNOWN,
                     false => Answer::Absent(Verdict::MissingDeadLetter),
                 };

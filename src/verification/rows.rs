@@ -309,8 +309,8 @@ impl RowScan<'_> {
                     id: values[stored.id_at].unwrap_or_default().to_vec(),
                     key: values[stored.key_at].map(Vec::from),
                     earliest_publication_ms: history.earliest_publication_ms(inserted_by),
-                    may_be_elsewhere: moved_before
-                        .is_some_and(|before| inserted_by < Some(before.0)),
+                    is_excused: moved_before.is_some_and(|before| inserted_by < Some(before.0))
+                        || Some(xid) < history.excused_before(topic),
                 });
             }
             let Some(record) = record else {
@@ -477,7 +477,7 @@ impl RowScan<'_> {
                         id: id.to_vec(),
                         key: None,
                         earliest_publication_ms: i64::MIN,
-                        may_be_elsewhere: true,
+                        is_excused: true,
                     });
                 }
                 self.scanned.add_unpublishable(RowEntry {

@@ -73,8 +73,9 @@ fn a_column_names_the_record_and_a_new_version_ends_a_halt() {
     let v3 = registry.register(":.team:events", &format!("[{V1}, {noted}, {sent}]"));
     assert_eq!(record(&env.topic, &early).value, framed(v3, &[4, 4]));
     env.wait_confirmed();
-    let report = verify(&env, &[], 3);
-    assert_eq!(named(&report), [format!("different value {confused}")]);
+    let report = verify(&env, &[], 6);
+    let expected = format!("cannot_tell earlier_format {confused}");
+    assert_eq!(named(&report), [expected]);
     worker.stop();
 }
 

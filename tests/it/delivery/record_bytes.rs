@@ -187,7 +187,7 @@ fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
         &[],
     );
     env.exempt(EVENTS, "the two tables have the same ids");
-    env.init();
+    env.init_with(&["--accept", "shared-ids"]);
     let before = now_ms();
     env.sql("BEGIN; INSERT INTO produced (order_id) VALUES ('p'); INSERT INTO committed (order_id) VALUES ('c'); COMMIT");
     let after = now_ms();

@@ -292,6 +292,9 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
             "{message}"
         );
     }
+    let kept = prune_leaving_unproven(&env, &["--json"]).json()["kept"].take();
+    assert_eq!(kept, json!({ "incomparable": 2 }));
+    release_incomparable(&env);
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
     worker.stop();
