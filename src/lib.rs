@@ -45,6 +45,7 @@
 //! - `setup`: creates, changes and removes the publication, slot, position row and cutover trigger.
 //! - `recovery`: replaces a lost slot, after publishing the missing events.
 //! - `debezium`: translates a connector's configuration.
+//! - `worker_status`: the status that a running worker serves, and how commands read it.
 //! - `check`: the checks of `outbox-tailer check`.
 //! - `worker_role`: grants the worker's role its privileges.
 //! - `migration`: takes an outbox over from pollers or Debezium, hands it back, or moves it to another server.
@@ -110,3 +111,5 @@ mod version;
 mod worker;
 #[cfg(feature = "worker")]
 mod worker_role;
+#[cfg(feature = "worker")]
+mod worker_status;

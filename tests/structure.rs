@@ -120,7 +120,7 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 26] = [
+const LAYERS: [&str; 27] = [
     "core",
     "version",
     "error",
@@ -140,6 +140,7 @@ const LAYERS: [&str; 26] = [
     "setup",
     "recovery",
     "debezium",
+    "worker_status",
     "check",
     "worker_role",
     "migration",

@@ -619,7 +619,7 @@ async fn print_plan(ctx: &Context<'_>, tables: &[CutoverTable], drain: bool) -> 
             "-- in batches of pages, once before the slot is created and once after the trigger:\n{update};"
         );
     }
-    for update in tables.iter().filter_map(unpublished::leave_sql) {
+    for update in tables.iter().flat_map(unpublished::leave_sql) {
         out_sql!("-- these rows are also recorded in outbox_tailer.not_streamed:\n{update};");
     }
     out_sql!("BEGIN;\n{};", lock_command(&ctx.config.tables));

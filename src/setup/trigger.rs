@@ -260,6 +260,18 @@ impl CutoverTable {
         }
     }
 
+    /// Returns the SQL condition for the rows of `--leave-unpublished` whose flag has a third value, such as
+    /// FAILED, and the SET list that ends the wait for them. No poller selects them, so they keep that value.
+    pub(crate) fn leave_with_status(&self) -> Option<(String, String)> {
+        let [flag, pending, _] = self.flag.as_ref()?.quoted();
+        let (is_undelivered, is_left) = (self.is_undelivered(), self.leave_unpublished.as_ref()?);
+        let marker = escape_literal(&midnight(STREAM_OWNED));
+        Some((
+            format!("{is_undelivered} AND ({is_left}) AND (r.{flag} = {pending}) IS NOT TRUE"),
+            format!("{} = {marker}", self.column.quoted()),
+        ))
+    }
+
     /// Counts the rows that match `which`, an SQL condition on the alias `r`.
     pub(crate) async fn count(&self, client: &impl Query, which: &str) -> Result<i64> {
         let sql = format!("SELECT count(*) FROM {} r WHERE {which}", self.table);
@@ -588,15 +600,28 @@ pub(crate) async fn check_ownership_column(
         && let Some(obstacle) = flag.obstacle(client, oid, known).await?
     {
         obstacle
-    } else if let Some(obstacle) = conflicting_dependent(client, oid, column, given).await? {
-        obstacle
-    } else if let Some(obstacle) = conflicting_constraint(client, oid, column, known, given).await?
-    {
+    } else if let Some(obstacle) = conflict(client, oid, column, known, given).await? {
         obstacle
     } else {
         return Ok(Ok(()));
     };
     Ok(Err(obstacle))
+}
+
+/// Returns why an object or a constraint of the table rules out the trigger. Any role can find that out.
+/// `known` is the flag column of the existing trigger. The ownership column need not exist yet.
+pub(crate) async fn conflict(
+    client: &impl Query,
+    table: u32,
+    column: &str,
+    known: Option<&FlagColumn>,
+    given: Option<&FlagColumn>,
+) -> Result<Option<Diagnostic>> {
+    let dependent = conflicting_dependent(client, table, column, given).await?;
+    if dependent.is_some() || ColumnFacts::read(client, table, column).await?.is_none() {
+        return Ok(dependent);
+    }
+    conflicting_constraint(client, table, column, known, given).await
 }
 
 fn written_columns<'a>(column: &'a str, flag: Option<&'a FlagColumn>) -> Vec<&'a str> {

@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 
 use self::postgres::PostgresStatus;
 use crate::check::slot::FailoverRisk;
-use crate::check::worker::{WorkerState, WorkerStatus};
 use crate::config::Config;
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -17,6 +16,7 @@ use crate::kafka::ClusterMetadata;
 use crate::recovery::RecoveryProgress;
 use crate::state::rows::ownership::OwnershipPhase::Returned;
 use crate::state::undelivered::owed::Owed;
+use crate::worker_status::{WorkerState, WorkerStatus};
 
 /// The default of `--lag-seconds`, which the status page uses too.
 pub(crate) const LAG_SECONDS: u64 = 60;

@@ -15,7 +15,6 @@ use super::facts::postgres::PostgresStatus;
 use super::facts::{Facts, LAG_SECONDS, SlotProgress};
 use crate::check::pass_cost;
 use crate::check::slot::failover_risks;
-use crate::check::worker::{WorkerStatus, fetch_status};
 use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
@@ -24,6 +23,7 @@ use crate::kafka::admin::topics::is_other_cluster;
 use crate::state::rows::ownership::OwnershipPhase::Draining;
 use crate::state::undelivered::lost_topics;
 use crate::verification::advice;
+use crate::worker_status::{WorkerStatus, fetch_status};
 
 /// Collects the facts for the `status` command.
 pub(crate) async fn gather(config: &Config, lag_seconds_max: f64) -> Facts<'_> {

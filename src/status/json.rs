@@ -8,7 +8,7 @@ use super::facts::postgres::PostgresStatus;
 use super::facts::{Facts, topics::Partitions};
 use super::verdict::Verdict;
 use super::verdict::headline::StatusLevel::{ConfigError, Fine, Incomplete, Refused};
-use crate::check::{slot::FailoverRisk, worker::WorkerStatus};
+use crate::check::slot::FailoverRisk;
 use crate::core::{Diagnostic, Step};
 use crate::error::{Error, ErrorKind, Result};
 use crate::recovery::RecoveryProgress;
@@ -16,6 +16,7 @@ use crate::state::rows::{pruning::PruningStatus, verification::VerificationStatu
 use crate::state::slot::{position::PositionView, recovery::PastRecovery};
 use crate::state::undelivered::owed::Owed;
 use crate::worker::observe::unix_seconds;
+use crate::worker_status::WorkerStatus;
 
 /// Returns the document on one line.
 pub(crate) fn render(facts: &Facts<'_>, verdict: &Verdict) -> Result<String> {

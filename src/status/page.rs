@@ -5,10 +5,10 @@ use futures_util::future::LocalBoxFuture;
 use super::facts::Facts;
 use super::gather::gather_in_worker;
 use super::verdict::Verdict;
-use crate::check::worker::WorkerStatus;
 use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::worker::observe::summary::Summary;
+use crate::worker_status::WorkerStatus;
 
 /// Returns what `status` would say, given the worker's own status.
 pub(crate) fn summarize(config: &Config, worker: WorkerStatus) -> LocalBoxFuture<'_, Summary> {

@@ -11,7 +11,7 @@ use crate::check::server::Server;
 use crate::cli::args::CompareArgs;
 use crate::config::accept::Acceptable;
 use crate::config::draft::{self, Draft, DraftFile, WAIT_FOR_TAKEOVER};
-use crate::config::{self, Config, Overrides, qualified, reject_with_hint};
+use crate::config::{self, Config, Overrides, TableConfig, qualified, reject_with_hint};
 use crate::core::{Diagnostic, Step, quote};
 use crate::error::Result;
 use crate::migration::steps::{self, Activity, Operator, Takeover};
@@ -22,6 +22,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::table_parameters;
 use crate::predecessor::{self, BUILT_AT_COMMIT, PollerKind, Subject, Survey};
+use crate::setup::trigger::{self, FlagColumn};
 use crate::state::slot::updates::UpdateFacts;
 use crate::state::tables::{self, Scope};
 
@@ -233,6 +234,11 @@ async fn plan(
     report
         .choices
         .extend(unsuitable.iter().map(Diagnostic::to_string));
+    if let Some(obstacle) = trigger_obstacle(&server.sql.client, survey).await? {
+        report.choices.push(obstacle.to_string());
+        report.steps = obstacle.steps();
+        return Ok(report);
+    }
     let updates = UpdateFacts::before_setup(&server.sql.client, config).await?;
     if let Err(refusal) = updates.require() {
         report.choices.push(refusal.line());
@@ -288,14 +294,43 @@ async fn plan(
     Ok(report)
 }
 
+/// Says why `cutover` would refuse to create its trigger for this kind of poller.
+async fn trigger_obstacle(client: &impl Query, survey: &Survey) -> Result<Option<Diagnostic>> {
+    let (column, flag) = match &survey.comparison.kinds[..] {
+        [PollerKind::Timestamp { column }] => (column, None),
+        [PollerKind::Flag(mark)] => {
+            let values = mark.pending.clone().zip(mark.delivered.clone());
+            let flag = values.map(|(pending, delivered)| FlagColumn {
+                column: mark.column.clone(),
+                pending,
+                delivered,
+            });
+            (&mark.timestamp, flag)
+        }
+        _ => return Ok(None),
+    };
+    for table in &survey.config.tables {
+        let oid = oid_of(client, table).await?;
+        if let Some(why) = trigger::conflict(client, oid, column, None, flag.as_ref()).await? {
+            let fact = format!("cannot use the cutover trigger on table {}", table.name());
+            let obstacle = Diagnostic::new(fact).with_detail(why.cause());
+            return Ok(Some(obstacle.with_steps(why.steps())));
+        }
+    }
+    Ok(None)
+}
+
+async fn oid_of(client: &impl Query, table: &TableConfig) -> Result<u32> {
+    let sql = "SELECT $1::text::regclass::oid";
+    client.one(READ_TABLE, sql, &[&qualified(table)]).await
+}
+
 /// Returns whether a column orders the events of each key. If the takeover will publish stored rows,
 /// this sets `order` in a new configuration where it can.
 async fn ensure_order(client: &impl Query, survey: &mut Survey) -> Result<bool> {
     let mut has_order = true;
     for table in survey.config.tables.iter().filter(|table| table.has_key()) {
-        let sql = "SELECT $1::text::regclass::oid";
-        let oid = client.one(READ_TABLE, sql, &[&qualified(table)]).await?;
-        let order = order_of(client, table, oid).await?;
+        let order = order_of(client, table, oid_of(client, table).await?).await?;
         has_order &= !matches!(order, EventOrder::Unknown | EventOrder::CommitTimes);
     }
     Ok(has_order

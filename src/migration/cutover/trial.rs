@@ -34,7 +34,14 @@ const TEST_TRIGGER: &str = "test the cutover trigger";
 pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
     let client = ctx.client();
     for table in tables {
-        try_update(client, table).await?;
+        let set_time = |which| (which, format!("{} = now()", table.column.quoted()));
+        if let Some(update) = table.only_flagged().map(set_time) {
+            try_update(client, table, update, "the delivered rows").await?;
+        }
+        if let Some(update) = table.leave_with_status() {
+            let rows = "the rows that --leave-unpublished leaves with their status";
+            try_update(client, table, update, rows).await?;
+        }
     }
     let wait = if ctx.dry_run {
         Duration::ZERO
@@ -108,15 +115,17 @@ pub(super) async fn create_triggers<'a>(
     Ok(untested)
 }
 
-/// Tests the UPDATE that sets the delivery timestamp of rows that are flagged as delivered.
-async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
-    let Some(delivered) = target.only_flagged() else {
-        return Ok(());
-    };
+/// Tests an UPDATE that sets the ownership column of some `rows`, which no poller selects.
+async fn try_update(
+    client: &Client,
+    target: &CutoverTable,
+    (which, set): (String, String),
+    rows: &str,
+) -> Result<()> {
     let (table, time) = (&target.table, target.column.quoted());
     let update = format!(
-        "WITH one AS (SELECT tableoid, ctid FROM {table} r WHERE {delivered} LIMIT 1 FOR UPDATE SKIP LOCKED)
-         UPDATE {table} r SET {time} = now() WHERE r.ctid = (SELECT ctid FROM one) AND r.tableoid = (SELECT tableoid FROM one)"
+        "WITH one AS (SELECT tableoid, ctid FROM {table} r WHERE {which} LIMIT 1 FOR UPDATE SKIP LOCKED)
+         UPDATE {table} r SET {set} WHERE r.ctid = (SELECT ctid FROM one) AND r.tableoid = (SELECT tableoid FROM one)"
     );
     let what = "test an UPDATE of the outbox table";
     client.script(what, "BEGIN").await?;
@@ -124,7 +133,7 @@ async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
     client.script(what, "ROLLBACK").await?;
     is_conclusive(
         updated,
-        format!("column {time} cannot be set in the delivered rows of {table}"),
+        format!("column {time} cannot be set in {rows} of {table}"),
     )
     .map(drop)
 }

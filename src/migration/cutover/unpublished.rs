@@ -39,16 +39,16 @@ pub(super) async fn check(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<
     Ok(())
 }
 
-/// Returns the UPDATE that marks the rows of `--leave-unpublished` as delivered, so that neither the
-/// pollers nor the cutover wait for them.
-pub(super) fn leave_sql(table: &CutoverTable) -> Option<String> {
-    Some(format!(
-        "UPDATE {} r SET {} WHERE {} AND ({})",
-        table.table,
-        table.set_delivered(),
-        table.is_undelivered(),
-        table.leave_unpublished.as_ref()?
-    ))
+/// Returns the UPDATE statements after which neither the pollers nor the cutover wait for the rows of
+/// `--leave-unpublished`. The last one marks those as delivered that a poller could still select.
+pub(super) fn leave_sql(table: &CutoverTable) -> Vec<String> {
+    let Some(is_left) = &table.leave_unpublished else {
+        return Vec::new();
+    };
+    let others = format!("{} AND ({is_left})", table.is_undelivered());
+    let all = (table.leave_with_status().into_iter()).chain([(others, table.set_delivered())]);
+    let update = |(which, set)| format!("UPDATE {} r SET {set} WHERE {which}", table.table);
+    all.map(update).collect()
 }
 
 /// Records the delivered rows with these ids, and those of `--leave-unpublished`. Returns their number.
@@ -64,9 +64,11 @@ pub(super) async fn record(
         let is_delivered = table.is_delivered();
         absent +=
             record_absent(&transaction, slot, &table.config, &is_delivered, unrecorded).await?;
-        if let Some(update) = leave_sql(table) {
-            let what = "mark the events of --leave-unpublished";
-            transaction.run(what, &update, &[]).await?;
+        if table.leave_unpublished.is_some() {
+            for update in leave_sql(table) {
+                let what = "mark the events of --leave-unpublished";
+                transaction.run(what, &update, &[]).await?;
+            }
             let was_marked = "r.xmin = pg_current_xact_id()::xid";
             left +=
                 record_rows(&transaction, slot, &table.config, |_| was_marked.to_owned()).await?;
@@ -77,7 +79,7 @@ pub(super) async fn record(
     warn_of_absent(absent);
     if left > 0 {
         outln!(
-            "left {} unpublished and marked as delivered; prune keeps such rows (ids in outbox_tailer.not_streamed)",
+            "left {} unpublished; prune keeps such rows (ids in outbox_tailer.not_streamed)",
             counted(left, "event")
         );
     }

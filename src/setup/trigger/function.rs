@@ -81,7 +81,10 @@ pub(super) struct Parts<'a> {
 pub(super) fn body(parts: Parts<'_>, mode: TriggerMode) -> String {
     let mut steps = parts.mark(mode);
     if let Some(flag) = &parts.flag {
-        steps = parts.read_flag(flag, mode) + &steps + &parts.write_flag(flag);
+        steps = parts.keep_status(flag, mode)
+            + &parts.read_flag(flag, mode)
+            + &steps
+            + &parts.write_flag(flag);
     }
     format!("\nBEGIN{steps}\n  RETURN NEW;\n{HANDLER} THEN\n  RETURN NEW;\nEND")
 }
@@ -128,7 +131,25 @@ impl Parts<'_> {
         }
     }
 
-    /// Returns the step that runs first if there is a flag.
+    /// Returns the step for a row that `--leave-unpublished` selects although its flag has a third value,
+    /// such as FAILED. The row gets the worker's marker, so that nothing waits for it, and keeps that value.
+    fn keep_status(&self, [flag, pending, delivered]: &[String; 3], mode: TriggerMode) -> String {
+        if !matches!(mode, TriggerMode::StreamOwned | TriggerMode::Held) {
+            return String::new();
+        }
+        let (column, Equality(equals)) = (&self.column, self.flag_equality);
+        let ours = marker(STREAM_OWNED);
+        format!(
+            "
+  IF NOT {IS_INSERT} AND COALESCE(OLD.{column}, NEW.{column}) {EQUALS} {ours}
+     AND (OLD.{flag}{equals} {pending} OR OLD.{flag}{equals} {delivered}) IS NOT TRUE THEN
+    NEW.{column} := {ours};
+    RETURN NEW;
+  END IF;"
+        )
+    }
+
+    /// Returns the step that lets the flag decide whether a poller has delivered a row.
     ///
     /// It leaves a new or pending row to the pollers if it has one of the `delayed` values. The row
     /// keeps its flag, and has the marker `held` until a poller delivers it. That distinguishes it

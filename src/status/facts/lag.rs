@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::postgres::PostgresStatus;
 use super::{Facts, SlotProgress};
-use crate::check::worker::{SlotMetrics, WorkerState};
 use crate::output::seconds;
+use crate::worker_status::{SlotMetrics, WorkerState};
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use crate::check::worker::WorkerStatus;
 use crate::config::SenderChoice;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Error;
@@ -18,6 +17,7 @@ use crate::state::undelivered::lost_topics::TopicNotes;
 use crate::state::undelivered::owed::Owed;
 use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
+use crate::worker_status::WorkerStatus;
 
 /// The state of the slot and of the worker's tables, as read from PostgreSQL.
 pub(crate) struct PostgresStatus {

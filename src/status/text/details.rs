@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strum::VariantArray as _;
 
 use super::screen::Screen;
-use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::core::plural::counted;
 use crate::output::seconds;
 use crate::state::rows::pruning::{KeepReason, PruningStatus};
@@ -15,6 +14,7 @@ use crate::state::tables;
 use crate::status::facts::postgres::{PostgresStatus, duration};
 use crate::status::facts::{Facts, topics::Partitions};
 use crate::worker::observe::unix_seconds;
+use crate::worker_status::{Quantiles, WorkerStatus};
 
 /// The worker measures its rate every five seconds, while PostgreSQL answers.
 const RATE_LIFETIME_SECONDS: f64 = 7.0;

@@ -1,13 +1,13 @@
 //! The lines under the headline: the lag, what is owed, and whatever else needs attention.
 
 use super::screen::Screen;
-use crate::check::worker::WorkerStatus;
 use crate::core::plural::counted_as;
 use crate::output::{bytes, seconds};
 use crate::state::undelivered::owed::Owed;
 use crate::status::facts::Facts;
 use crate::status::facts::postgres::{PostgresStatus, duration};
 use crate::status::verdict::Verdict;
+use crate::worker_status::WorkerStatus;
 
 pub(super) fn show(facts: &Facts<'_>, verdict: &Verdict, screen: &mut Screen) {
     // The line of a halt that an earlier release has recorded can lack its commands.

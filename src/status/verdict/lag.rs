@@ -3,13 +3,13 @@
 use super::advice::{self, Advice};
 use super::headline::Headline;
 use super::headline::StatusLevel::{Lagging, Waiting};
-use crate::check::worker::WorkerState;
 use crate::output::{bytes, seconds};
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning};
 use crate::state::rows::ownership::held_back;
 use crate::status::facts::lag::STALLED_AFTER;
 use crate::status::facts::postgres::{PostgresStatus, duration};
 use crate::status::facts::{Facts, SlotProgress};
+use crate::worker_status::WorkerState;
 
 /// A slot that will be invalidated within this time is reported as lagging, even if the lag is
 /// small.

@@ -4,11 +4,11 @@ use super::advice::{self, Advice};
 use super::failure::Failure;
 use super::headline::{Headline, StatusLevel::Waiting};
 use super::lag;
-use crate::check::worker::{WorkerState, WorkerStatus};
 use crate::core::Step;
 use crate::error::{ErrorKind, Refusal};
 use crate::state::rows::ownership::OwnershipPhase::Returned;
 use crate::status::facts::Facts;
+use crate::worker_status::{WorkerState, WorkerStatus};
 
 /// Longer estimates are left out of the summary, because a short sample of the WAL rate cannot
 /// predict weeks.

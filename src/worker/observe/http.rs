@@ -21,13 +21,13 @@ use super::sampler::Sampler;
 use super::status::{SharedStatus, WorkerState};
 use super::summary::{self, Summarize};
 use crate::check::lost_topic;
-use crate::check::worker::{Quantiles, StagePositions, WorkerStatus};
 use crate::config::{Config, manual_location};
 use crate::core::hazards::Hazard;
 use crate::core::{Lsn, quote};
 use crate::error::ErrorKind;
 use crate::error::OUTAGE_RUNBOOK;
 use crate::kafka::workarounds::watchdog::stuck_threads;
+use crate::worker_status::{Quantiles, StagePositions, WorkerStatus};
 
 /// With this many deadlocked Kafka consumers, the worker asks for a restart.
 const STUCK_THREADS_MAX: usize = 3;

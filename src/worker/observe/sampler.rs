@@ -13,7 +13,7 @@ use super::status::{EventCounts, SharedStatus, Status, WorkerState, unix_seconds
 use super::trend::steady_rate;
 use crate::check::{
     self, Finding,
-    worker::{HistoryPoint, SlotMetrics, describe_fault, is_setup_fault},
+    worker::{describe_fault, is_setup_fault},
 };
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -23,6 +23,7 @@ use crate::state::rows::pruning::PruningStatus;
 use crate::state::rows::verification::{self, VerificationStatus};
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::not_streamed;
+use crate::worker_status::{HistoryPoint, SlotMetrics};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for taking one sample, including `CONNECT_TIMEOUT`.

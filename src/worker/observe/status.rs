@@ -11,8 +11,6 @@ use serde::Serialize;
 use super::latency::LatencyHistogram;
 use super::lost_commits::LostCommits;
 use crate::check::Finding;
-use crate::check::worker::RecoveryCounts;
-pub(crate) use crate::check::worker::WorkerState;
 use crate::config::{Config, SenderChoice};
 use crate::core::convert::unexpanded::UnexpandedCounts;
 use crate::core::fallback::FallbackReason;
@@ -24,6 +22,8 @@ use crate::kafka::producer::statistics::ProducerStatistics;
 use crate::postgres::time::system_time;
 use crate::traces::stats::SharedSpanStats;
 use crate::worker::task::Stopwatch;
+use crate::worker_status::RecoveryCounts;
+pub(crate) use crate::worker_status::WorkerState;
 
 /// The maximum number of recent events on the status page.
 pub(crate) const LAST_EVENTS: usize = 20;

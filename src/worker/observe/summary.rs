@@ -9,10 +9,10 @@ use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::check::worker::{WorkerState, WorkerStatus};
 use crate::config::Config;
 use crate::core::{Diagnostic, Step};
 use crate::recovery::RecoveryProgress;
+use crate::worker_status::{WorkerState, WorkerStatus};
 
 /// How long a result is reused, unless the worker's readiness changes.
 const LIFETIME: Duration = Duration::from_secs(5);

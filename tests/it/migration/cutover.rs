@@ -26,7 +26,7 @@ use crate::support::outboxes::configure;
 use crate::support::outboxes::edited;
 use crate::support::poller::{self, Poller};
 use crate::support::progress::sessions_started;
-use crate::support::pruning::{eager, watermark_passed};
+use crate::support::pruning::{EAGER, eager, prune, watermark_passed};
 use crate::support::recovery::stored;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
@@ -526,6 +526,51 @@ fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
         "UPDATE outbox_event SET sent = true WHERE order_id = (SELECT order_id FROM ({rows}) r)"
     ));
     assert!(cutover.wait().unwrap().success());
+}
+
+#[apply(test)]
+fn a_row_that_is_left_unpublished_keeps_a_status_that_no_poller_selects() {
+    let mut env = edited(with_a_flag(servers::shared_postgres()));
+    env.sql(
+        "ALTER TABLE outbox_event ADD status text NOT NULL DEFAULT 'NEW';
+         UPDATE outbox_event SET status = CASE order_id WHEN 5 THEN 'FAILED' WHEN 6 THEN 'NEW' WHEN 7 THEN 'NEW' ELSE 'SENT' END;
+         ALTER TABLE outbox_event ADD CONSTRAINT tied CHECK (published_at IS NULL OR status = 'SENT')",
+    );
+    let values = "cutover --flag status --pending NEW --delivered SENT --leave-unpublished";
+    let cutover = Vec::from_iter(values.split(' '));
+    let leaving = |condition| [&cutover[..], &[condition, "--wait", "60"]].concat();
+    let refused = env.run(&leaving("order_id IN (5, 6)"));
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("tied"),
+        "{refused:#?}"
+    );
+    env.sql("ALTER TABLE outbox_event DROP CONSTRAINT tied");
+
+    // A poller gives another row up once the trigger exists.
+    let mut waiting = worker::spawn(&env.config, &leaving("order_id IN (5, 6)"));
+    assert!(lines(waiting.stdout.take()).any(|line| line.starts_with("1 event is still")));
+    waiting.kill().unwrap();
+    waiting.wait().unwrap();
+    env.sql("UPDATE outbox_event SET status = 'REJECTED' WHERE order_id = 7");
+    env.run_ok(&leaving("order_id = 7"));
+
+    let statuses = "SELECT string_agg(status, ' ' ORDER BY order_id) FROM outbox_event WHERE order_id IN (5, 6, 7)";
+    env.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id IN (5, 6, 7)");
+    assert_eq!(env.value::<String>(statuses), "FAILED SENT REJECTED");
+    env.configure(set().worker(EAGER));
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(env.value::<String>(statuses), "FAILED SENT REJECTED");
+    worker.stop();
+    env.drop_slot();
+    env.run_ok(&["recover", "--wait", "100"]);
+    assert_eq!(env.topic.count(), 0);
+
+    let mut worker = env.start_streaming();
+    env.run_ok(&["backfill", "--not-streamed", "--wait", "100"]);
+    assert_eq!(env.topic.count(), 3);
+    worker.stop();
 }
 
 #[apply(test)]

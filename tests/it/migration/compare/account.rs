@@ -136,6 +136,20 @@ fn a_row_that_was_scheduled_without_a_retry_stops_the_takeover() {
 }
 
 #[apply(test)]
+fn compare_is_not_ready_for_a_table_that_cannot_have_the_trigger() {
+    let mut shop = delivered(PLAIN, 30);
+    shop.env
+        .sql("ALTER TABLE outbox ADD CONSTRAINT in_the_past CHECK (sent_at < '3000-01-01')");
+    let compared = shop.compare(&["--accept-differences"]);
+    assert_prints(&compared, 6, &["cutover trigger", "in_the_past"]);
+    assert!(
+        !compared.stdout.contains("--column sent_at"),
+        "{compared:#?}"
+    );
+    assert_refuses(&shop.env, &cutover(&[]), &["in_the_past"]);
+}
+
+#[apply(test)]
 fn compare_reads_partitions_with_the_privilege_on_their_table() {
     let mut shop = Shop::new(PLAIN);
     let reader = format!("reader_{}", shop.env.database);
