@@ -300,10 +300,19 @@ impl Cluster {
         };
         let raised = Vec::from_iter(topics.iter().map(|topic| defaults.raise(topic)));
         let mut answers = self.request_creation(&raised, mode).await?;
+        let is_rejection = |code| {
+            matches!(
+                code,
+                InvalidConfig | InvalidReplicationFactor | InvalidRequest | PolicyViolation
+            )
+        };
+        let rejected = (topics.iter().zip(&answers)).filter(|(_, it)| it.is_err_and(is_rejection));
+        let plain = Vec::from_iter(rejected.map(|(topic, _)| durability::with_defaults(topic)));
+        let mut second_answers = self.request_creation(&plain, mode).await?.into_iter();
         for (topic, answer) in topics.iter().zip(&mut answers) {
             let warning = match *answer {
-                Err(code @ (InvalidConfig | InvalidReplicationFactor | InvalidRequest | PolicyViolation)) => {
-                    *answer = self.request_creation(std::slice::from_ref(topic), mode).await?[0];
+                Err(code) if is_rejection(code) => {
+                    *answer = second_answers.next().unwrap_or(*answer);
                     format!("Kafka rejects three replicas with min.insync.replicas=2 ({code}), so the new topic has the brokers' defaults")
                 }
                 _ if defaults.are_known() => continue,

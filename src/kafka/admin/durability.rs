@@ -54,6 +54,14 @@ impl TopicDefaults {
     }
 }
 
+/// Returns a copy of a topic that [`uses_defaults`].
+pub(super) fn with_defaults<'a>(topic: &NewTopic<'a>) -> NewTopic<'a> {
+    NewTopic {
+        config: topic.config.clone(),
+        ..NewTopic::new(topic.name, topic.num_partitions, Fixed(-1))
+    }
+}
+
 /// Returns whether the topic specifies neither its replicas nor how many must be in sync.
 pub(super) fn uses_defaults(topic: &NewTopic<'_>) -> bool {
     matches!(topic.replication, Fixed(-1))

@@ -292,9 +292,12 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
             "{message}"
         );
     }
+    // The pass of the first `prune` has listed them.
     let kept = prune_leaving_unproven(&env, &["--json"]).json()["kept"].take();
-    assert_eq!(kept, json!({ "incomparable": 2 }));
-    release_incomparable(&env);
+    assert_eq!(kept, json!({ "unverified": 2 }));
+    let advice = env.run_ok(&["unverified"]).stdout;
+    assert!(advice.contains("--include-dead-letters"), "{advice}");
+    env.run_ok(&["unverified", "--release", "--reason", "test"]);
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
     worker.stop();

@@ -144,7 +144,8 @@ fn missing_topics_are_checked_and_created_in_batches() {
     });
     let output = recovers(&env, &[]);
     assert!(output.stdout.contains("published 59 events"), "{output:#?}");
-    assert_eq!(requests.load(Ordering::Relaxed), 4);
+    // A single broker rejects three replicas, so each of the four requests is repeated.
+    assert_eq!(requests.load(Ordering::Relaxed), 2 * 4);
     let parked = env.run_ok(&["parked"]).stdout;
     assert!(
         parked.contains(&format!("collides with topic {prefix}.a.b")),

@@ -101,7 +101,7 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
         env.sql(INSERT);
     }
     recreate(&mut env, statuses);
-    both_refuse(&mut env, FLAG, "try again while an event is pending");
+    both_refuse(&mut env, FLAG, "try again once the table has an event");
     recreate(
         &mut env,
         "; ALTER TABLE outbox_event ADD status varchar(4) DEFAULT 'NEW'",
