@@ -1565,7 +1565,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         ("by_time", "partition key"),
         ("dated", "\"dated_published_at_check\" rejects"),
         ("stateful", "\"stateful_check\" rejects"),
-        ("unknown", "try again once the table has an event"),
+        ("unknown", "try again while an event is pending"),
         ("single", "unique index public.one_pending depends on"),
         ("overwritten", "\"~~last\" fires after the cutover trigger"),
     ] {
