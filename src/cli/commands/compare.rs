@@ -298,7 +298,8 @@ async fn plan(
 async fn trigger_obstacle(client: &impl Query, survey: &Survey) -> Result<Option<Diagnostic>> {
     let (column, flag) = match &survey.comparison.kinds[..] {
         [PollerKind::Timestamp { column }] => (column, None),
-        [PollerKind::Flag(mark)] => {
+        // Without its values, a constraint that ties the flag to the timestamp would seem to fail.
+        [kind @ PollerKind::Flag(mark)] if kind.is_complete() => {
             let values = mark.pending.clone().zip(mark.delivered.clone());
             let flag = values.map(|(pending, delivered)| FlagColumn {
                 column: mark.column.clone(),

@@ -122,6 +122,9 @@ pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[CutoverTable]) 
             " with the values of delayed; keep a poller running for such rows"
         } else if is_outdated(ctx.client(), table.oid).await? {
             ", which an earlier release had created"
+        } else if table.leave_with_status().is_some() {
+            // The trigger of an earlier release would overwrite that status.
+            ", so that the rows of --leave-unpublished keep their status"
         } else {
             continue;
         };

@@ -112,7 +112,7 @@ impl Dependent {
             Dependency::PartitionKey => {
                 return Some(Diagnostic::new(format!("column {column:?} is part of the partition key of {name}"))
                     .with_detail("the trigger would move new rows to another partition, and every INSERT would fail")
-                    .with_hint("stop the pollers, and take over with `outbox-tailer cutover --after-id`, which needs no trigger"));
+                    .with_hint("to take over without a trigger, stop the pollers, and give cutover --after-id the id up to which they have delivered every row"));
             }
             Dependency::UniqueIndex | Dependency::ExclusionConstraint => {
                 "the trigger writes the same value into every new row"

@@ -154,6 +154,12 @@ fn committed_messages_are_published_in_order_with_rows() {
 }
 
 #[apply(test)]
+fn a_prefix_that_looks_like_a_pattern_is_a_configuration_error() {
+    let mut env = new_env(&["prefix = 'orders.*'"]);
+    env.assert_usage_error(&["init"], &["prefix cannot be a pattern"]);
+}
+
+#[apply(test)]
 fn a_prefix_is_not_added_while_every_role_may_emit() {
     const OPEN: &str = "messages_from_any_role";
     let mut env = new_env(&[PREFIX]);

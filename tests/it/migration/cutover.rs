@@ -552,6 +552,11 @@ fn a_row_that_is_left_unpublished_keeps_a_status_that_no_poller_selects() {
     waiting.kill().unwrap();
     waiting.wait().unwrap();
     env.sql("UPDATE outbox_event SET status = 'REJECTED' WHERE order_id = 7");
+    // The trigger of an earlier release lacks the step that keeps a status.
+    env.sql(
+        "UPDATE pg_proc SET prosrc = replace(prosrc, 'AND COALESCE(OLD', 'AND false AND COALESCE(OLD')
+         WHERE oid = (SELECT tgfoid FROM pg_trigger WHERE tgname = '~outbox_tailer')",
+    );
     env.run_ok(&leaving("order_id = 7"));
 
     let statuses = "SELECT string_agg(status, ' ' ORDER BY order_id) FROM outbox_event WHERE order_id IN (5, 6, 7)";

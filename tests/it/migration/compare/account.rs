@@ -104,6 +104,11 @@ fn a_newest_row_with_signs_of_failure_is_passed_over_and_the_steps_leave_it() {
     assert_prints(&steps, 6, &says);
     let ready = shop.compare(&["--leave-unpublished", "id IN (31, 32)"]);
     assert_prints(&ready, 0, &["--leave-unpublished 'id IN (31, 32)'"]);
+    let invalid = shop.compare(&["--leave-unpublished", "absent"]);
+    assert!(
+        invalid.code == Some(2) && invalid.stderr.contains("absent"),
+        "{invalid:#?}"
+    );
     for printed in [steps.stdout, ready.stdout] {
         assert!(!printed.contains("--accept"), "{printed}");
     }
