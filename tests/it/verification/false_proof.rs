@@ -70,7 +70,10 @@ fn the_row_of_a_dead_letter_is_deleted_only_if_its_topic_has_it() {
 fn an_update_in_the_inserting_transaction_hides_no_loss() {
     let mut env = with_losses(calm());
     env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
+    // A row that might be as old as the stream might have expired.
+    env.topic.set("retention.ms", "3600000");
     env.init();
+    env.sql("UPDATE outbox_tailer.audit SET at = at - interval '30 days'");
     let mut worker = env.start_streaming();
     env.insert_many(1, 60);
     next_pass(&mut env);
