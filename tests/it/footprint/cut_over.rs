@@ -79,8 +79,9 @@ impl Outbox {
              SELECT pg_current_xact_id()::text",
             self.batches, self.batch_pages
         ));
+        // WAL records are aligned, so no watermark of the worker has an odd LSN.
         let sql = format!(
-            "SELECT CASE WHEN pg_snapshot_xmin(s) > '{xid}' THEN format('%L, %L', pg_current_wal_insert_lsn(), s) END
+            "SELECT CASE WHEN pg_snapshot_xmin(s) > '{xid}' THEN format('%L, %L', pg_current_wal_insert_lsn() + 1, s) END
              FROM pg_current_snapshot() s"
         );
         let watermark = eventually("older transactions have ended", || {
