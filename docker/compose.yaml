@@ -22,7 +22,6 @@ services:
     volumes:
       - postgres:/var/lib/postgresql
       - ./roles.sql:/docker-entrypoint-initdb.d/roles.sql:ro
-      - ../migrations/worker:/migrations:ro
     healthcheck:
       # Check over TCP, because during initialization the server listens only on its Unix socket.
       test: [CMD, pg_isready, --host=localhost, --port=5432, --username=postgres, --dbname=shop]
@@ -72,7 +71,7 @@ services:
     build:
       context: ..
       dockerfile: docker/Dockerfile
-    command: [--config, /etc/outbox-tailer.toml, init, --sample]
+    command: [--config, /etc/outbox-tailer.toml, init, --sample, --worker-role, tailer]
     environment:
       OUTBOX_TAILER_POSTGRES_URL: postgres://shop@postgres:5432/shop
       OUTBOX_TAILER_POSTGRES_PASSWORD_FILE: /run/secrets/shop

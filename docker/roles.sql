@@ -12,12 +12,5 @@ ALTER DATABASE shop OWNER TO shop;
 -- The role for postgres_exporter.
 CREATE ROLE monitor LOGIN PASSWORD :'monitor_password' IN ROLE pg_monitor;
 
--- The worker's role. Its tables are created here, because privileges can only be granted on existing tables.
+-- The worker's role. `init --worker-role` grants its privileges.
 CREATE ROLE tailer LOGIN REPLICATION PASSWORD :'tailer_password';
-SET ROLE shop;
-\i /migrations/schema.sql
-GRANT USAGE ON SCHEMA outbox_tailer TO tailer;
-GRANT SELECT, UPDATE ON outbox_tailer.position, outbox_tailer.ownership TO tailer;
-GRANT SELECT ON outbox_tailer.schema_version, outbox_tailer.audit TO tailer;
-GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO tailer;
-GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO tailer;

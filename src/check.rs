@@ -33,6 +33,7 @@ pub(crate) use topics::lost_topic;
 
 use std::{cmp::Reverse, time::Duration};
 
+use clap::ValueEnum as _;
 use tokio::time::timeout;
 
 use crate::config::{Config, SenderChoice, WitnessConfig};
@@ -41,7 +42,7 @@ use crate::core::quote::Command;
 use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::admin::topics::is_other_cluster;
-use crate::postgres::errors::check_command;
+use crate::postgres::errors::{COMMAND, check_command, is_missing_privilege};
 use crate::postgres::{catalog::slot::read_slot, replication::ReplicationSession};
 use crate::setup::trigger::FlagArgs;
 use crate::state::rows::ownership::{self, OwnershipPhase};
@@ -543,6 +544,22 @@ pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Res
             error
         }
     })
+}
+
+/// Replaces the server's error about one missing privilege with all that the running command lacks, and the
+/// statements that grant them. The commands of the table's owner are sent to that role instead.
+pub(crate) async fn with_missing_grants(config: &Config, error: Error) -> Error {
+    let purpose = COMMAND
+        .get()
+        .and_then(|name| Purpose::from_str(name, false).ok());
+    if let Some(purpose) = purpose.filter(|it| !it.creates_slot() && *it != Purpose::Run)
+        && is_missing_privilege(&error)
+        && let Err(lacked) = require_privileges(config, purpose).await
+        && lacked.kind == ErrorKind::Usage
+    {
+        return lacked;
+    }
+    with_real_owner(config, error).await
 }
 
 /// `alternative` fixes all faults at once.

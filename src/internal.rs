@@ -13,7 +13,6 @@ pub use crate::kafka::witness::{WitnessRecord, WitnessSink, WitnessWriter, newer
 pub use crate::outbox::topic::{ReadStart, read_topic};
 pub use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 pub use crate::postgres::replication::{StreamMessage, take};
-pub use crate::postgres::xid::Landmarks;
 pub use crate::prune::background::prune_as_worker;
 
 pub mod cli {

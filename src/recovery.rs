@@ -45,8 +45,7 @@ use crate::state::rows::ownership;
 use crate::state::slot::position;
 use crate::state::slot::recovery::{delete_foreign_watermarks, move_not_streamed};
 use crate::state::slot::updates::Intent;
-use crate::state::undelivered::not_streamed;
-use crate::state::undelivered::quarantine;
+use crate::state::undelivered::{self, not_streamed, quarantine};
 
 mod assessment;
 mod automatic;
@@ -430,9 +429,7 @@ async fn write_position(
         position::keep_former_partitions(&transaction, slot, &row.descriptor).await?;
     }
     sender.publisher.commit_quarantined(&transaction).await?;
-    for detail in rows.skips.audit_records() {
-        audit::record(&transaction, slot, &detail).await?;
-    }
+    undelivered::skips::record(&transaction, slot, &rows.skips.audit_records()).await?;
     let detail = RecoverDetail {
         position: report.position.clone(),
         position_before: old.map(|row| row.confirmed.to_string()),

@@ -4,8 +4,9 @@
 pub(crate) mod audit;
 pub(crate) mod chronology;
 pub(crate) mod context;
+mod dating;
 pub(crate) mod milestones;
-pub(crate) mod notes;
+pub(crate) mod privileges;
 pub(crate) mod rows;
 pub(crate) mod schema;
 pub(crate) mod slot;

@@ -67,7 +67,6 @@ fn only_the_state_module_writes_the_position_row() {
     }
 }
 
-/// The table of applied migrations is exempt, because the first release has its own.
 #[test]
 fn only_the_state_module_queries_the_workers_tables() {
     for (path, text) in files_outside("src/state") {

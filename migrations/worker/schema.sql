@@ -1,39 +1,36 @@
--- Creates schema outbox_tailer, or adds what an earlier release left out. `outbox-tailer init` runs this file, and so
--- can psql. It is one statement, and can be repeated.
+-- Creates schema outbox_tailer, version 5. `outbox-tailer init` runs this file, and so can psql. It is one statement,
+-- and can be repeated. docs/stored-state.md explains the tables.
 --
--- It updates no row, because a row's xmin dates it. It only adds, so a running worker keeps streaming.
+-- Transaction ids have 64 bits. Each table has a primary key, because a publication can include all tables.
 
 DO $schema$
 DECLARE
-    caller text := current_setting('role');
-    worker text;
+    dating record;
 BEGIN
+
+IF to_regclass('outbox_tailer.audit') IS NOT NULL THEN
+    IF (SELECT max(version) FROM outbox_tailer.schema_version) = 5 THEN
+        RETURN;
+    END IF;
+    RAISE 'schema outbox_tailer is that of another release' USING HINT = 'To upgrade it, run outbox-tailer init.';
+END IF;
 
 -- CREATE SCHEMA IF NOT EXISTS would need the CREATE privilege on the database even if the schema exists.
 IF to_regnamespace('outbox_tailer') IS NULL THEN
     CREATE SCHEMA outbox_tailer;
 END IF;
 
--- New tables belong to the owner of the others, even if a superuser adds them.
-PERFORM set_config('role', pg_get_userbyid(relowner), true) FROM pg_class
-WHERE oid = to_regclass('outbox_tailer.position')
-  AND pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relowner, relnamespace, 'CREATE');
-
--- A worker refuses a higher version than it knows.
+-- An upgrade keeps this table and the next one.
 CREATE TABLE IF NOT EXISTS outbox_tailer.schema_version (
     version    integer PRIMARY KEY,
     applied_at timestamptz NOT NULL DEFAULT now()
 );
+COMMENT ON TABLE outbox_tailer.schema_version IS 'The versions that this schema has had. The highest one is the present one.';
 
--- The files that were applied.
-CREATE TABLE IF NOT EXISTS outbox_tailer.migration (
-    version    integer PRIMARY KEY,
-    name       varchar(255),
-    applied_on varchar(255),
-    checksum   varchar(255)
-);
+------------------------------------------------------------------------------------------------------------------------
+-- The stream
 
--- One row for each slot: the recovery position. It moves only by compare-and-swap on (epoch, confirmed_lsn).
+-- The position moves only by compare-and-swap on (epoch, confirmed_lsn).
 CREATE TABLE IF NOT EXISTS outbox_tailer.position (
     slot              text PRIMARY KEY,
     system_identifier text NOT NULL,
@@ -45,7 +42,7 @@ CREATE TABLE IF NOT EXISTS outbox_tailer.position (
     -- Kafka has acknowledged every event up to this LSN.
     confirmed_lsn     pg_lsn NOT NULL,
     -- The time of the last commit up to confirmed_lsn.
-    committed_at      timestamptz,
+    last_commit_at    timestamptz,
     -- Grows whenever a worker takes the slot, or a command changes the row.
     epoch             bigint NOT NULL DEFAULT 0,
     instance          text,
@@ -56,161 +53,413 @@ CREATE TABLE IF NOT EXISTS outbox_tailer.position (
     refusal           jsonb,
     updated_at        timestamptz NOT NULL DEFAULT now()
 );
+COMMENT ON TABLE outbox_tailer.position IS 'For each replication slot, the LSN up to which Kafka has every event.';
 
--- Who ran which command. The worker reads the skips and the resets of the position.
-IF to_regclass('outbox_tailer.audit') IS NULL THEN
-    CREATE TABLE outbox_tailer.audit (
-        id     bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-        at     timestamptz NOT NULL DEFAULT now(),
-        slot   text NOT NULL,
-        action text NOT NULL,
-        actor  text NOT NULL DEFAULT session_user,
-        detail jsonb NOT NULL DEFAULT '{}'
-    );
-    CREATE INDEX audit_slot_action ON outbox_tailer.audit (slot, action);
-END IF;
+CREATE TABLE outbox_tailer.ownership (
+    table_oid           regclass PRIMARY KEY,
+    slot                text NOT NULL,
+    -- The column that marks each row's publisher.
+    column_name         text NOT NULL,
+    -- The cutover LSN, after which no row of the pollers was committed. NULL until the cutover trigger exists.
+    fence_lsn           pg_lsn,
+    -- draining: the pollers finish; ours; returning: the worker finishes; returned: the pollers deliver again.
+    phase               text NOT NULL CHECK (phase IN ('draining', 'ours', 'returning', 'returned')),
+    -- Whether an operator has run `cutover --consumers-caught-up` since the last cutover.
+    consumers_caught_up boolean NOT NULL DEFAULT false
+);
+COMMENT ON TABLE outbox_tailer.ownership IS 'For each table that pollers have published, whether they or the worker deliver its rows.';
 
--- Rows that the slot never streams, such as those that existed when it was created.
-CREATE TABLE IF NOT EXISTS outbox_tailer.not_streamed (
+CREATE TABLE outbox_tailer.key_schema (
+    slot         text NOT NULL,
+    subject      text NOT NULL,
+    version      bigint NOT NULL,
+    schema_id    bigint NOT NULL,
+    -- Whether the schema is `bytes`, and the keys have no length prefix.
+    omits_length boolean NOT NULL,
+    PRIMARY KEY (slot, subject)
+);
+COMMENT ON TABLE outbox_tailer.key_schema IS 'The Avro schema of the keys of each subject. Another one would move keys to other partitions.';
+
+CREATE TABLE outbox_tailer.topic_offset (
+    slot               text NOT NULL,
+    topic              text NOT NULL,
+    partition          integer NOT NULL,
+    -- The highest end offset that Kafka has acknowledged to a publisher.
+    end_offset         bigint,
+    -- The last record that a verification pass has read.
+    last_record_offset bigint,
+    last_record_hash   bigint CHECK ((last_record_hash IS NULL) = (last_record_offset IS NULL)),
+    PRIMARY KEY (slot, topic, partition)
+);
+COMMENT ON TABLE outbox_tailer.topic_offset IS 'How far each partition has reached. One that ends earlier, or has another record there, has lost records.';
+
+------------------------------------------------------------------------------------------------------------------------
+-- Commands
+
+-- Rows are only inserted. A later release can add actions, so that column has no CHECK constraint.
+CREATE TABLE outbox_tailer.audit (
+    id            bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    at            timestamptz NOT NULL DEFAULT now(),
+    slot          text NOT NULL CHECK (slot NOT LIKE '%/%'),
+    action        text NOT NULL,
+    actor         text NOT NULL DEFAULT session_user,
+    detail        jsonb NOT NULL DEFAULT '{}',
+    dated_xid     bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
+    dated_exactly boolean NOT NULL DEFAULT true,
+    written_by    xid8 DEFAULT pg_current_xact_id(),
+    written_to    oid NOT NULL DEFAULT 'outbox_tailer.audit'::regclass
+);
+CREATE INDEX audit_slot_action ON outbox_tailer.audit (slot, action);
+COMMENT ON TABLE outbox_tailer.audit IS 'Who ran which command, and what it gave up.';
+
+CREATE TABLE outbox_tailer.backfill (
+    -- The audit record has the selection.
+    id             bigint PRIMARY KEY REFERENCES outbox_tailer.audit,
+    slot           text NOT NULL,
+    -- Where an interrupted run resumes: at a key or, among the events without a key, at an id.
+    table_name     text,
+    resumes_at     text,
+    is_keyless     boolean NOT NULL DEFAULT false,
+    -- The end of the WAL when the first snapshot was taken.
+    boundary       pg_lsn,
+    -- The Kafka cluster and the offsets that the run has written. It resumes only if they are still there.
+    destination    jsonb NOT NULL DEFAULT '{}',
+    published      bigint NOT NULL DEFAULT 0,
+    expired_events bigint NOT NULL DEFAULT 0,
+    -- A row that is done dates the end of the run, and no longer changes.
+    is_done        boolean NOT NULL DEFAULT false,
+    dated_xid      bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
+    dated_exactly  boolean NOT NULL DEFAULT true,
+    written_by     xid8 DEFAULT pg_current_xact_id(),
+    written_to     oid NOT NULL DEFAULT 'outbox_tailer.backfill'::regclass
+);
+COMMENT ON TABLE outbox_tailer.backfill IS 'The progress of each run of `backfill`.';
+
+CREATE TABLE outbox_tailer.published_row (
     slot      text NOT NULL,
     -- A dump stores a regclass by name, so a restored row has the table's new OID.
     table_oid regclass NOT NULL,
-    event_id  text NOT NULL,
+    digest    text NOT NULL,
+    PRIMARY KEY (slot, table_oid, digest)
+);
+COMMENT ON TABLE outbox_tailer.published_row IS 'The existing rows that an unfinished `init` has published, and that its next run omits.';
+
+CREATE TABLE outbox_tailer.sending_row (
+    slot      text NOT NULL,
+    batch     text NOT NULL,
+    -- Counts from 1, in the order of sending.
+    number    bigint NOT NULL,
+    table_oid regclass NOT NULL,
+    digest    text NOT NULL,
+    PRIMARY KEY (slot, batch, number)
+);
+COMMENT ON TABLE outbox_tailer.sending_row IS 'The existing rows that `init` has sent in a Kafka transaction whose outcome is not recorded yet.';
+
+------------------------------------------------------------------------------------------------------------------------
+-- Events that Kafka lacks, or might lack
+
+CREATE TABLE outbox_tailer.skip (
+    -- The audit record has the reason, and dates the skip.
+    id              bigint PRIMARY KEY REFERENCES outbox_tailer.audit,
+    slot            text NOT NULL,
+    -- The table's name at that time, or `prefix:` and the prefix of a logical decoding message.
+    table_name      text NOT NULL,
+    event_id        text NOT NULL,
+    key             text,
+    -- The commit record, and the event's number within its transaction. NULL if the event was read from its table.
+    commit_lsn      pg_lsn,
+    ordinal         bigint NOT NULL,
+    -- Whether it applies to all rows with the id and the key, as that of `recover --skip` does.
+    covers_all_rows boolean NOT NULL,
+    -- When `backfill --include-skipped` published the event.
+    undone_at       timestamptz,
+    -- When `unverified --release` let `prune` delete its row. The event stays unpublished.
+    released_at     timestamptz
+);
+CREATE INDEX skip_slot ON outbox_tailer.skip (slot);
+COMMENT ON TABLE outbox_tailer.skip IS 'The events that an operator has decided not to publish.';
+
+CREATE TABLE outbox_tailer.not_streamed (
+    slot          text NOT NULL CHECK (slot NOT LIKE '%/%'),
+    table_oid     regclass NOT NULL,
+    event_id      text NOT NULL,
     -- The key's column, '=' and the start of the key. Empty if any key matches.
-    event_key text NOT NULL DEFAULT '',
+    event_key     text NOT NULL DEFAULT '',
     -- A hash of the key, the topic's columns and the payload, which recognizes the row after an update. 0 if unknown.
-    content   bigint NOT NULL DEFAULT 0,
+    content       bigint NOT NULL DEFAULT 0,
+    dated_xid     bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
+    dated_exactly boolean NOT NULL DEFAULT true,
+    written_by    xid8 DEFAULT pg_current_xact_id(),
+    written_to    oid NOT NULL DEFAULT 'outbox_tailer.not_streamed'::regclass,
     PRIMARY KEY (slot, table_oid, event_id, event_key, content)
 );
-IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'outbox_tailer.not_streamed'::regclass AND attname = 'content') THEN
-    -- A constant default does not rewrite the table.
-    ALTER TABLE outbox_tailer.not_streamed
-        ADD COLUMN event_key text NOT NULL DEFAULT '',
-        ADD COLUMN content bigint NOT NULL DEFAULT 0,
-        DROP CONSTRAINT not_streamed_pkey,
-        ADD PRIMARY KEY (slot, table_oid, event_id, event_key, content);
-END IF;
+COMMENT ON TABLE outbox_tailer.not_streamed IS 'The rows that a slot never streams, such as those that existed when it was created.';
 
--- Snapshots, each with the end of the WAL just after it. They prove that the stream has passed a row.
-CREATE TABLE IF NOT EXISTS outbox_tailer.watermark (
-    slot     text NOT NULL,
-    lsn      pg_lsn NOT NULL,
-    snapshot pg_snapshot NOT NULL,
-    taken_at timestamptz NOT NULL DEFAULT now(),
+CREATE TABLE outbox_tailer.set_aside (
+    -- The order in which they are delivered.
+    id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    -- NULL while the row is staged.
+    slot            text CHECK (slot NOT LIKE '%/%'),
+    table_oid       regclass NOT NULL,
+    event_id        text NOT NULL,
+    -- The text of the key's column, in UTF-8.
+    key             bytea,
+    -- The commit record, and the event's number within its transaction.
+    commit_lsn      pg_lsn NOT NULL,
+    ordinal         bigint NOT NULL,
+    committed_at    timestamptz NOT NULL,
+    -- refused: the broker has rejected it, and the stream has not reached it again.
+    way             text NOT NULL CHECK (way IN ('parked', 'dead_letter', 'refused')),
+    -- NULL if it waits behind an earlier event of its key.
+    why             text,
+    -- The size of its row.
+    bytes           bigint NOT NULL,
+    -- pgoutput's Relation and Insert, which hold the payload. NULL if the dead letter has the whole row.
+    relation        bytea,
+    message         bytea,
+    has_copy        boolean NOT NULL GENERATED ALWAYS AS (message IS NOT NULL) STORED,
+    -- An operator's request, until the worker has carried it out.
+    wanted          text CHECK (wanted IN ('retry', 'give_up')),
+    set_aside_at    timestamptz NOT NULL DEFAULT now(),
+    -- A staged row counts only once it gets this slot: when the worker with this epoch moves the position past it, or
+    -- when the recovery that began at this time commits.
+    staged_for      text CHECK ((staged_for IS NULL) <> (slot IS NULL)),
+    staged_epoch    bigint,
+    staged_recovery timestamptz,
+    dated_xid       bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
+    dated_exactly   boolean NOT NULL DEFAULT true,
+    written_by      xid8 DEFAULT pg_current_xact_id(),
+    written_to      oid NOT NULL DEFAULT 'outbox_tailer.set_aside'::regclass,
+    CONSTRAINT set_aside_staged_by_check CHECK (num_nonnulls(slot, staged_epoch, staged_recovery) = 1)
+);
+CREATE INDEX set_aside_slot ON outbox_tailer.set_aside (slot, way, id);
+CREATE INDEX set_aside_staged ON outbox_tailer.set_aside (staged_for) WHERE staged_for IS NOT NULL;
+COMMENT ON TABLE outbox_tailer.set_aside IS 'Parked events and dead letters, with a copy of the row unless the dead letter has all of it.';
+
+CREATE TABLE outbox_tailer.blocked_event (
+    slot       text PRIMARY KEY,
+    table_name text NOT NULL,
+    event_id   text NOT NULL,
+    -- The start of the key.
+    key        text,
+    commit_lsn pg_lsn NOT NULL,
+    ordinal    bigint NOT NULL,
+    -- The size of its record, if that was built.
+    bytes      bigint
+);
+COMMENT ON TABLE outbox_tailer.blocked_event IS 'The oldest event that Kafka does not accept, so that `skip` can name it although the worker has not halted.';
+
+CREATE TABLE outbox_tailer.lost_topic (
+    slot          text NOT NULL,
+    topic         text NOT NULL,
+    dated_xid     bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
+    dated_exactly boolean NOT NULL DEFAULT true,
+    written_by    xid8 DEFAULT pg_current_xact_id(),
+    written_to    oid NOT NULL DEFAULT 'outbox_tailer.lost_topic'::regclass,
+    PRIMARY KEY (slot, topic)
+);
+COMMENT ON TABLE outbox_tailer.lost_topic IS 'The topics that have lost records. `prune` keeps the rows of their tables until an operator accepts the loss.';
+
+-- Other commands have their count in their audit record, or in table backfill.
+CREATE TABLE outbox_tailer.expired_events (
+    slot      text NOT NULL,
+    publisher text NOT NULL CHECK (publisher IN ('worker', 'cutover')),
+    events    bigint NOT NULL,
+    PRIMARY KEY (slot, publisher)
+);
+COMMENT ON TABLE outbox_tailer.expired_events IS 'The number of events that were published with a timestamp past the retention of their topic.';
+
+------------------------------------------------------------------------------------------------------------------------
+-- Verification
+
+CREATE TABLE outbox_tailer.verification (
+    slot               text PRIMARY KEY CHECK (slot NOT LIKE '%/%'),
+    -- The server of the last pass. Transaction ids mean nothing on a server with another system identifier.
+    system_identifier  text NOT NULL DEFAULT '',
+    timeline           bigint NOT NULL DEFAULT 0,
+    -- Every row of these tables with a smaller transaction id is in Kafka, is accounted for, or is listed in `unverified`.
+    -- Each table has its OID, its partitions, and the column by which `unverified` lists its rows.
+    verified_tables    jsonb NOT NULL DEFAULT '[]',
+    verified_before    bigint NOT NULL DEFAULT 0,
+    -- For each topic, the offsets before which no later row can have its record.
+    offsets            jsonb NOT NULL DEFAULT '{}',
+    -- When the last complete pass started and finished.
+    started_at         timestamptz,
+    finished_at        timestamptz,
+    compared_events    bigint NOT NULL DEFAULT 0,
+    last_pass_events   bigint NOT NULL DEFAULT 0,
+    -- Events were published, but their rows were deleted before a pass could read them.
+    nothing_to_compare boolean NOT NULL DEFAULT false,
+    -- The number of rows in `unverified` that need an operator, by verdict.
+    unverified_events  jsonb NOT NULL DEFAULT '{}',
+    -- Why the current pass has failed or is waiting.
+    failure            text,
+    written_by         xid8 DEFAULT pg_current_xact_id(),
+    written_to         oid NOT NULL DEFAULT 'outbox_tailer.verification'::regclass
+);
+COMMENT ON TABLE outbox_tailer.verification IS 'For each slot, how far verification passes have compared the rows with Kafka.';
+
+CREATE TABLE outbox_tailer.unverified (
+    slot          text NOT NULL CHECK (slot NOT LIKE '%/%'),
+    table_oid     regclass NOT NULL,
+    event_id      text NOT NULL,
+    key           text NOT NULL,
+    -- An id or a key can be too long for an index. A role that prunes needs to see only these hashes.
+    id_hash       bigint GENERATED ALWAYS AS (hashtextextended(event_id, 0)) STORED,
+    key_hash      bigint GENERATED ALWAYS AS (hashtextextended(key, 0)) STORED,
+    -- The first four need an operator. accounted_for: parked or not streamed, and compared once it is published.
+    -- due: that is now. not_found: it can no longer be compared.
+    verdict       text NOT NULL CHECK (verdict IN ('missing', 'different', 'out_of_order', 'cannot_tell', 'accounted_for', 'due', 'not_found')),
+    reason        text,
+    found_at      timestamptz NOT NULL DEFAULT now(),
+    id            bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    dated_xid     bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
+    dated_exactly boolean NOT NULL DEFAULT true,
+    written_by    xid8 DEFAULT pg_current_xact_id(),
+    written_to    oid NOT NULL DEFAULT 'outbox_tailer.unverified'::regclass,
+    UNIQUE (slot, table_oid, id_hash, key_hash)
+);
+CREATE INDEX unverified_verdict ON outbox_tailer.unverified (slot, verdict);
+COMMENT ON TABLE outbox_tailer.unverified IS 'The rows whose record a verification pass has not found. `prune` keeps them.';
+
+CREATE TABLE outbox_tailer.incomparable (
+    slot          text NOT NULL REFERENCES outbox_tailer.verification ON DELETE CASCADE,
+    table_oid     oid NOT NULL,
+    -- The transactions of the rows. The end is exclusive.
+    first_xid     bigint NOT NULL,
+    end_xid       bigint NOT NULL,
+    -- The audit record of the last `unverified --release --incomparable` before the range, or 0. A later one releases it.
+    after_release bigint NOT NULL,
+    PRIMARY KEY (slot, table_oid, first_xid, end_xid, after_release)
+);
+COMMENT ON TABLE outbox_tailer.incomparable IS 'The rows that can no longer be compared with Kafka, as ranges of transactions. `prune` keeps them.';
+
+CREATE TABLE outbox_tailer.destination_start (
+    slot             text NOT NULL,
+    -- A hash of an [[outbox]] entry and its topic or format. The audit record `destinations` has them in full.
+    setting_hash     text NOT NULL,
+    -- Earlier workers have published only rows of older transactions.
+    published_before bigint NOT NULL,
+    -- The next transaction id when the worker started.
+    started_at_xid   bigint NOT NULL,
+    PRIMARY KEY (slot, setting_hash)
+);
+COMMENT ON TABLE outbox_tailer.destination_start IS 'When a worker first used a topic or a format, so that verification does not look there for older rows.';
+
+-- Rows below the transaction in a column ending in _before can have been published with other settings.
+CREATE TABLE outbox_tailer.mapping (
+    slot                     text NOT NULL,
+    table_name               text NOT NULL,
+    -- The server to which the transaction ids apply.
+    system_identifier        text NOT NULL,
+    -- The column that has the event id, or the JSON column of which the id is a member.
+    id_table                 oid NOT NULL,
+    id_column                text NOT NULL,
+    id_is_member             boolean NOT NULL,
+    id_attnum                smallint NOT NULL,
+    id_kind                  text NOT NULL CHECK (id_kind IN ('number', 'uuid', 'other')),
+    id_before                bigint,
+    -- Hashes of the settings.
+    value_hash               text NOT NULL,
+    value_before             bigint,
+    headers_hash             text NOT NULL,
+    headers_before           bigint,
+    dead_letter_topic        text,
+    dead_letter_topic_before bigint,
+    PRIMARY KEY (slot, table_name)
+);
+COMMENT ON TABLE outbox_tailer.mapping IS 'The settings with which the last worker has built the records of each table, and when they changed.';
+
+CREATE TABLE outbox_tailer.row_ages (
+    slot          text PRIMARY KEY,
+    -- The row counts only while the position has this epoch.
+    epoch         bigint NOT NULL,
+    -- The transaction from which on workers have seen every published UPDATE.
+    since_xid     bigint,
+    -- The transactions that can have updated older rows.
+    updaters      int8multirange NOT NULL,
+    -- For the last sessions, the first transaction that no earlier one had published, and the time of the start.
+    session_xids  bigint[] NOT NULL,
+    session_times timestamptz[] NOT NULL CHECK (cardinality(session_times) = cardinality(session_xids))
+);
+COMMENT ON TABLE outbox_tailer.row_ages IS 'What the stream has shown about the age of rows, so that a lost record is not mistaken for an expired one.';
+
+------------------------------------------------------------------------------------------------------------------------
+-- Pruning and recovery
+
+CREATE TABLE outbox_tailer.watermark (
+    slot       text NOT NULL CHECK (slot NOT LIKE '%/%'),
+    lsn        pg_lsn NOT NULL,
+    snapshot   pg_snapshot NOT NULL,
+    taken_at   timestamptz NOT NULL DEFAULT now(),
+    written_by xid8 DEFAULT pg_current_xact_id(),
+    written_to oid NOT NULL DEFAULT 'outbox_tailer.watermark'::regclass,
     PRIMARY KEY (slot, lsn)
 );
+COMMENT ON TABLE outbox_tailer.watermark IS 'Snapshots, each with the end of the WAL just after it. They prove that the stream has passed a row.';
 
--- Whether the pollers or the worker deliver the rows of a table. Only the worker delivers those of an unlisted table.
-CREATE TABLE IF NOT EXISTS outbox_tailer.ownership (
-    table_oid   regclass PRIMARY KEY,
-    slot        text NOT NULL,
-    -- The column that marks each row's publisher.
-    column_name text NOT NULL,
-    -- The cutover LSN, after which no row of the pollers was committed. NULL until the cutover trigger exists.
-    fence_lsn   pg_lsn,
-    -- draining: the pollers finish; ours; returning: the worker finishes; returned: the pollers deliver again.
-    phase       text NOT NULL
+CREATE TABLE outbox_tailer.pruning (
+    slot        text PRIMARY KEY,
+    -- Whether a worker has ever deleted rows.
+    has_deleted boolean NOT NULL DEFAULT false,
+    -- The number of expired rows that the last attempt has kept, by reason.
+    kept        jsonb NOT NULL DEFAULT '{}',
+    failure     text
 );
+COMMENT ON TABLE outbox_tailer.pruning IS 'The result of the last attempt of the worker to prune.';
 
--- Parked events and dead letters.
-IF to_regclass('outbox_tailer.set_aside') IS NULL THEN
-    CREATE TABLE outbox_tailer.set_aside (
-        -- The order in which they are delivered.
-        id           bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-        slot         text NOT NULL,
-        table_oid    regclass NOT NULL,
-        event_id     text NOT NULL,
-        -- The text of the key's column, in UTF-8.
-        key          bytea,
-        -- The commit record, and the event's number within its transaction.
-        commit_lsn   pg_lsn NOT NULL,
-        ordinal      bigint NOT NULL,
-        committed_at timestamptz NOT NULL,
-        -- parked; dead_letter; or refused: the broker has rejected it, and the stream has not reached it again.
-        way          text NOT NULL,
-        -- NULL if it waits behind an earlier event of its key.
-        why          text,
-        -- The size of its row.
-        bytes        bigint NOT NULL,
-        -- pgoutput's Relation and Insert. NULL if the dead letter has the whole row.
-        relation     bytea,
-        message      bytea,
-        -- An operator's request, until the worker has carried it out: retry or give_up.
-        wanted       text,
-        set_aside_at timestamptz NOT NULL DEFAULT now()
-    );
-    CREATE INDEX set_aside_slot ON outbox_tailer.set_aside (slot, way, id);
+CREATE TABLE outbox_tailer.pruned_rows (
+    -- An outbox table or a partition.
+    table_oid     oid NOT NULL,
+    slot          text NOT NULL,
+    -- It grows before each DELETE, because PostgreSQL also counts one that is rolled back.
+    rows          bigint NOT NULL,
+    last_batch_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (table_oid, slot)
+);
+COMMENT ON TABLE outbox_tailer.pruned_rows IS 'The number of rows that pruning has tried to delete. Those deletes stop no recovery.';
 
-    -- It holds payloads, so only the roles that may move a position get it. Others need it only once it has rows.
-    FOR worker IN
-        SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
-        FROM pg_class c
-        LEFT JOIN pg_attribute lsn ON lsn.attrelid = c.oid AND lsn.attname = 'confirmed_lsn'
-        CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner)) || lsn.attacl) a
-        WHERE c.oid = 'outbox_tailer.position'::regclass AND a.privilege_type = 'UPDATE'
-    LOOP
-        EXECUTE 'GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO ' || worker;
-    END LOOP;
-END IF;
+CREATE TABLE outbox_tailer.delete_count (
+    slot        text NOT NULL,
+    -- Whether the setup of the stream has stored it. The others belong to the watermark with their LSN.
+    is_first    boolean NOT NULL,
+    -- The end of the WAL after the count.
+    lsn         pg_lsn NOT NULL,
+    -- Identifies the tables and the last reset of the statistics. Only counts of one period are compared.
+    period      text NOT NULL,
+    -- PostgreSQL's count, less the rows in pruned_rows.
+    unexplained bigint NOT NULL,
+    -- Whether nothing was pruned in the minute before.
+    is_settled  boolean NOT NULL,
+    PRIMARY KEY (slot, is_first, lsn)
+);
+COMMENT ON TABLE outbox_tailer.delete_count IS 'The deletes from the outbox tables that PostgreSQL had counted at an LSN. A recovery considers only later ones.';
 
--- One row for each slot whose events are verified.
-IF to_regclass('outbox_tailer.verification') IS NULL THEN
-    CREATE TABLE outbox_tailer.verification (
-        slot               text PRIMARY KEY,
-        -- The server of the last pass. Transaction ids mean nothing on a server with another system identifier.
-        system_identifier  text NOT NULL DEFAULT '',
-        timeline           bigint NOT NULL DEFAULT 0,
-        -- Every row of these tables with a smaller transaction id is in Kafka, is accounted for, or is listed in `unverified`.
-        -- Each table has its OID, and the name of the column by which `unverified` lists its rows.
-        tables             jsonb NOT NULL DEFAULT '[]',
-        verified_before    bigint NOT NULL DEFAULT 0,
-        -- For each topic, the offsets before which no later row can have its record.
-        offsets            jsonb NOT NULL DEFAULT '{}',
-        -- When the last complete pass started and finished.
-        started_at         timestamptz,
-        finished_at        timestamptz,
-        compared_events    bigint NOT NULL DEFAULT 0,
-        last_pass_events   bigint NOT NULL DEFAULT 0,
-        -- Events were published, but their rows were deleted before a pass could read them.
-        nothing_to_compare boolean NOT NULL DEFAULT false,
-        -- The number of rows in `unverified` that need an operator, by verdict.
-        unverified_events  jsonb NOT NULL DEFAULT '{}',
-        -- Why the current pass has failed or is waiting.
-        failure            text
-    );
-    -- It holds no event data, and the roles of other slots must see whether it restricts their pruning. They still need
-    -- USAGE on the schema.
-    GRANT SELECT ON outbox_tailer.verification TO PUBLIC;
-END IF;
+CREATE TABLE outbox_tailer.catalog_writer (
+    slot       text NOT NULL,
+    xid        bigint NOT NULL,
+    written_by xid8 DEFAULT pg_current_xact_id(),
+    written_to oid NOT NULL DEFAULT 'outbox_tailer.catalog_writer'::regclass,
+    PRIMARY KEY (slot, xid)
+);
+COMMENT ON TABLE outbox_tailer.catalog_writer IS 'The transactions that have defined or altered the outbox tables. The system catalogs have only 32 of their bits.';
 
--- The rows whose record a pass has not found. `prune` keeps them.
-IF to_regclass('outbox_tailer.unverified') IS NULL THEN
-    CREATE TABLE outbox_tailer.unverified (
-        slot      text NOT NULL,
-        table_oid regclass NOT NULL,
-        event_id  text NOT NULL,
-        key       text NOT NULL,
-        -- An id or a key can be too long for an index.
-        id_hash   bigint GENERATED ALWAYS AS (hashtextextended(event_id, 0)) STORED,
-        key_hash  bigint GENERATED ALWAYS AS (hashtextextended(key, 0)) STORED,
-        -- As `verify` names them. `accounted_for`: parked or not streamed, and verified once it is published. `due`: that is now.
-        verdict   text NOT NULL,
-        reason    text,
-        found_at  timestamptz NOT NULL DEFAULT now(),
-        id        bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-        UNIQUE (slot, table_oid, id_hash, key_hash)
-    );
-    CREATE INDEX unverified_verdict ON outbox_tailer.unverified (slot, verdict);
-END IF;
--- Every role that prunes must see which rows to keep. These columns hold no event data.
-IF NOT has_any_column_privilege('public', 'outbox_tailer.unverified', 'SELECT') THEN
-    GRANT SELECT (slot, table_oid, id_hash, key_hash, verdict) ON outbox_tailer.unverified TO PUBLIC;
-END IF;
+------------------------------------------------------------------------------------------------------------------------
 
-INSERT INTO outbox_tailer.schema_version (version) VALUES (4) ON CONFLICT DO NOTHING;
-INSERT INTO outbox_tailer.migration VALUES (4, 'schema', now()) ON CONFLICT DO NOTHING;
+FOR dating IN
+    SELECT attrelid::regclass AS relation, attname, comment
+    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid JOIN (VALUES
+        ('dated_xid', 'The transaction in which this happened. Outbox rows are older or newer than it.'),
+        ('dated_exactly', 'False if that transaction is unknown, and dated_xid is only an upper bound.'),
+        ('written_by', 'The transaction that wrote this row. If xmin is another, the row is a copy, as from a dump.'),
+        ('written_to', 'The OID that this table had then. If it has another, the row is a copy.')
+    ) comments (attname, comment) USING (attname)
+    WHERE relnamespace = 'outbox_tailer'::regnamespace AND relkind = 'r'
+LOOP
+    EXECUTE format('COMMENT ON COLUMN %s.%I IS %L', dating.relation, dating.attname, dating.comment);
+END LOOP;
 
-PERFORM set_config('role', caller, true);
+INSERT INTO outbox_tailer.schema_version (version) VALUES (5);
 
 END
 $schema$;

@@ -7,6 +7,7 @@ use super::finding::{Finding, Kind};
 use super::kinds::{Fault, Note, Warning};
 use super::owners::{Owners, TABLES};
 use super::server::Server;
+use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::core::Step;
 use crate::core::quote::Command;
@@ -17,13 +18,12 @@ use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
 use crate::postgres::catalog::descriptor::{describe, table_parameters};
 use crate::postgres::errors::allow_replication;
 use crate::postgres::{Query, query::Params};
+use crate::state::privileges::{self, Condition, Grant, PrivilegeSet};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema;
-use crate::state::undelivered::quarantine;
-use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies};
 use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 
-/// A command with its own set of required privileges. `status` and `peek` need those of `run`.
+/// A command whose privileges can be checked. `status` and `peek` need those of `run`.
 /// `handback`, `accept-gap`, `adopt` and `handover` need those of `cutover`. `drop` needs those
 /// of `init`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, clap::ValueEnum)]
@@ -50,74 +50,34 @@ impl Purpose {
     pub(super) fn creates_slot(self) -> bool {
         matches!(self, Init | Recover | Cutover)
     }
+
+    /// Returns the privileges that the command needs on schema `outbox_tailer`.
+    fn grants(self, config: &Config) -> Vec<&'static Grant> {
+        let set = match self {
+            Verify => PrivilegeSet::Reader,
+            Run | Skip | Prune | Backfill => PrivilegeSet::Worker,
+            Init | Recover | Cutover => PrivilegeSet::Owner,
+        };
+        let is_owner = set == PrivilegeSet::Owner;
+        set.grants(|condition| match condition {
+            Condition::Always => true,
+            Condition::SeesKeys => self == Skip || !self.on_outbox(config).is_empty(),
+            Condition::Verifies => is_owner || (matches!(self, Run | Skip) && config.verifies()),
+            Condition::Streams => is_owner || self == Run,
+        })
+    }
+
+    /// Returns the privileges that the command needs on the outbox tables.
+    fn on_outbox(self, config: &Config) -> &'static [&'static str] {
+        match self {
+            Prune => &["SELECT", "DELETE"],
+            Run if config.prune.retention.is_some() => &["SELECT", "DELETE"],
+            Run if config.verifies() || config.recover.automatic => &["SELECT"],
+            Run | Skip => &[],
+            Verify | Backfill | Init | Recover | Cutover => &["SELECT"],
+        }
+    }
 }
-
-/// The configurations in which a privilege is needed.
-enum Condition {
-    Always,
-    Prunes,
-    Verifies,
-    Recovers,
-    /// The worker prunes, verifies or recovers.
-    ReadsRows,
-}
-
-/// Stands for the configured outbox tables in [`PRIVILEGES`]. The others are in schema `outbox_tailer`.
-const OUTBOX_TABLES: &str = "";
-const READ_WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
-
-/// A table, its privileges in GRANT syntax, the commands that need them, and when they do.
-#[rustfmt::skip]
-const PRIVILEGES: &[(&str, &str, &[Purpose], Condition)] = &[
-    (OUTBOX_TABLES,    "SELECT",                 &[Prune, Verify, Backfill, Init, Recover, Cutover], Always),
-    (OUTBOX_TABLES,    "SELECT",                 &[Run], ReadsRows),
-    (OUTBOX_TABLES,    "DELETE",                 &[Prune], Always),
-    (OUTBOX_TABLES,    "DELETE",                 &[Run], Prunes),
-    ("audit",          "SELECT",                 &[Run, Verify], Always),
-    ("audit",          "INSERT",                 &[Run], Recovers),
-    ("audit",          "SELECT, INSERT",         &[Skip, Prune, Init, Recover, Cutover], Always),
-    ("audit",          "SELECT, INSERT, UPDATE", &[Backfill], Always),
-    ("not_streamed",   "SELECT",                 &[Prune, Verify, Recover], Always),
-    ("not_streamed",   "SELECT",                 &[Run], ReadsRows),
-    ("not_streamed",   "SELECT, DELETE",         &[Backfill], Always),
-    ("not_streamed",   "SELECT, INSERT, DELETE", &[Init, Cutover], Always),
-    ("ownership",      "SELECT",                 &[Prune, Verify, Backfill], Always),
-    ("ownership",      "SELECT, UPDATE",         &[Run, Recover], Always),
-    ("ownership",      READ_WRITE,               &[Init, Cutover], Always),
-    ("position",       "SELECT",                 &[Skip, Prune, Verify, Backfill], Always),
-    ("position",       "SELECT, UPDATE",         &[Run], Always),
-    ("position",       READ_WRITE,               &[Init, Recover, Cutover], Always),
-    ("schema_version", "SELECT",                 &[Run, Skip, Prune, Verify, Backfill], Always),
-    // `SELECT ... FOR KEY SHARE` also requires UPDATE (PostgreSQL manual, "SELECT").
-    ("schema_version", "SELECT, UPDATE",         &[Init, Recover, Cutover], Always),
-    ("set_aside",      "SELECT",                 &[Prune, Verify, Backfill], Always),
-    ("set_aside",      "SELECT, UPDATE",         &[Skip], Always),
-    ("set_aside",      READ_WRITE,               &[Run, Init, Recover, Cutover], Always),
-    ("unverified",     "SELECT, DELETE",         &[Skip, Init, Cutover], Verifies),
-    ("unverified",     READ_WRITE,               &[Run], Verifies),
-    ("verification",   "UPDATE",                 &[Skip], Verifies),
-    ("verification",   "INSERT, UPDATE",         &[Run], Verifies),
-    ("verification",   "INSERT, DELETE",         &[Init, Cutover], Verifies),
-    ("watermark",      "SELECT",                 &[Prune, Verify], Always),
-    ("watermark",      "SELECT, DELETE",         &[Init, Recover], Always),
-    // `handover --seal`, which counts as `cutover`, records a watermark.
-    ("watermark",      "SELECT, INSERT, DELETE", &[Run, Cutover], Always),
-];
-
-/// Lists the missing privileges on the worker's tables, given their names (`$1`) and privileges
-/// (`$2`). If the schema does not exist yet, all are missing.
-const OWN: &str = "
-SELECT 'USAGE ON SCHEMA outbox_tailer' FROM (VALUES (to_regnamespace('outbox_tailer'))) s(oid)
-WHERE s.oid IS NULL OR NOT has_schema_privilege($ROLE, s.oid, 'USAGE')
-UNION ALL
-SELECT string_agg(p.privilege, ', ') || ' ON outbox_tailer.' || w.name
-FROM (SELECT name, string_agg(DISTINCT privileges, ', ') FROM unnest($1::text[], $2::text[]) AS listed(name, privileges)
-      GROUP BY name) AS w(name, privileges)
-CROSS JOIN unnest(string_to_array(w.privileges, ', ')) AS p(privilege)
-LEFT JOIN pg_class c ON c.relnamespace = to_regnamespace('outbox_tailer') AND c.relname = w.name
-WHERE CASE WHEN c.oid IS NULL THEN to_regnamespace('outbox_tailer') IS NULL
-           ELSE NOT has_table_privilege($ROLE, c.oid, p.privilege) END
-GROUP BY w.name";
 
 /// Lists the missing privileges on the outbox tables. `$1` and `$2` are their schemas and names,
 /// `$3` the privileges, `$4` whether to include partitions, and `$5` whether UPDATE is needed on
@@ -211,6 +171,8 @@ pub(crate) struct RolePrivileges<'a> {
     purpose: Purpose,
     /// Whether to include the privileges that are useful, but not required.
     is_granting: bool,
+    /// The role's name, or `None` for the current role.
+    name: Option<String>,
     /// The role as a quoted identifier.
     role: String,
     /// The role as the SQL expression that replaces `$ROLE`.
@@ -228,6 +190,7 @@ impl<'a> RolePrivileges<'a> {
             server,
             purpose,
             is_granting: false,
+            name: role.map(str::to_owned),
             role: role.map_or(server.role.clone(), quoted_identifier),
             role_sql: role.map_or("current_user".to_owned(), |role| {
                 escape_literal(role) + "::name"
@@ -245,47 +208,13 @@ impl<'a> RolePrivileges<'a> {
         }
     }
 
-    /// Returns the tables and privileges of [`PRIVILEGES`] that the command needs in this configuration.
-    fn needed(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let config = &self.server.config;
-        let prunes = config.prune.retention.is_some();
-        let verifies = config.verifies();
-        PRIVILEGES
-            .iter()
-            .filter_map(move |(table, privileges, commands, condition)| {
-                let applies = match condition {
-                    Always => true,
-                    Prunes => prunes,
-                    Verifies => verifies,
-                    Recovers => config.recover.automatic,
-                    ReadsRows => prunes || verifies || config.recover.automatic,
-                };
-                (applies && commands.contains(&self.purpose)).then_some((*table, *privileges))
-            })
-    }
-
-    /// Returns whether `set_aside` has or can get rows. Until then, only the roles that write it need it.
-    async fn is_set_aside_used(&self) -> bool {
-        let Server { config, sql, .. } = self.server;
-        // Before `init`, the table does not exist.
-        config.uses_quarantine() || matches!(quarantine::is_unused(&sql.client).await, Ok(false))
-    }
-
     /// Returns the missing privileges in GRANT syntax: on the database, on schema `outbox_tailer` with
     /// its tables, and on the outbox tables with their schemas and sequences.
     async fn lacking(&self) -> Result<[Vec<String>; 3]> {
         let Server { config, sql, .. } = self.server;
-        let is_set_aside_used = self.is_set_aside_used().await;
-        let (mut names, mut on_own, mut on_outbox) = (Vec::new(), Vec::new(), Vec::new());
-        for (table, privileges) in self.needed() {
-            if table == OUTBOX_TABLES {
-                on_outbox.push(privileges);
-            } else if is_set_aside_used || table != "set_aside" || privileges == READ_WRITE {
-                names.push(table);
-                on_own.push(privileges);
-            }
-        }
-        let own = self.fragments(OWN, &[&names, &on_own]).await?;
+        let grants = self.purpose.grants(config);
+        let own = privileges::lacked(&sql.client, self.name.as_deref(), &grants).await?;
+        let on_outbox = self.purpose.on_outbox(config);
 
         // Pruning is faster if it accesses each partition directly.
         let on_partitions = self.is_granting && on_outbox.contains(&"DELETE");
@@ -337,7 +266,7 @@ impl<'a> RolePrivileges<'a> {
     }
 
     fn reads_outbox(&self) -> bool {
-        self.needed().any(|(table, _)| table == OUTBOX_TABLES)
+        !self.purpose.on_outbox(&self.server.config).is_empty()
     }
 
     /// Returns the privileges that the role lacks for reading these sequences.

@@ -27,9 +27,9 @@ use crate::outbox::topics::{
 };
 use crate::postgres::catalog::{columns::read_columns, members::MemberSql};
 use crate::postgres::{self, Query};
-use crate::state::audit;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::lost_topics::{self, TopicNotes};
+use crate::state::undelivered::skips;
 
 const WEEK_MS: i64 = 7 * 24 * 3600 * 1000;
 /// The time limit for finding the routed topics, and for comparing offsets.
@@ -107,12 +107,12 @@ async fn query_routed(config: &Config, findings: &Findings) -> Option<RoutedTopi
 /// skipped or the rows cannot be read.
 async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Option<BTreeSet<String>> {
     let slot = &config.postgres.slot;
-    if audit::skips(client, slot).await.ok()?.is_empty() {
+    if skips::read(client, slot).await.ok()?.is_empty() {
         return None;
     }
     let unskipped = format!(
         "NOT {}",
-        audit::is_skipped(&escape_literal(slot), "r.outbox_tailer_id")
+        skips::is_skipped(&escape_literal(slot), "r.outbox_tailer_id")
     );
     let mut topics = BTreeSet::new();
     for table in routing_tables(config) {

@@ -16,6 +16,7 @@ use crate::outbox::reused_ids::numbered_tables;
 use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::prune::wraparound;
+use crate::state::privileges;
 use crate::state::rows::deletes::unexplained_deletes;
 use crate::state::rows::verification;
 use crate::state::rows::watermark;
@@ -29,10 +30,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
     let Server {
-        config,
-        findings,
-        role,
-        ..
+        config, findings, ..
     } = server;
     let (client, slot) = (&server.sql.client, &config.postgres.slot);
     if let parked @ 1.. = quarantine::count_parked(client, slot).await? {
@@ -58,10 +56,6 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
         let mut found = advice::revise_not_streamed(config, found).await;
         if found.steps().is_empty() {
             found = found.with_hint("docs/operations.md#rows-that-were-never-streamed");
-        }
-        if !count.is_readable {
-            let grant = format!("GRANT SELECT ON outbox_tailer.not_streamed TO {role};");
-            found = found.with_step(Step::with("for an exact count, run", Command::sql(&grant)));
         }
         let needed = "nothing, if these events were delivered in another way or are not wanted";
         findings.explain(Note::NotStreamed, &found, needed);
@@ -107,7 +101,7 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
     let mut obstacles = Vec::new();
     // The command needs no privileges if a worker runs the passes.
     if needs_proof && !config.verifies() {
-        let denied = verification::require_privileges(client).await.err();
+        let denied = privileges::require_to_verify(client).await.err();
         obstacles.extend(denied.map(|e| e.diagnostic()));
     }
     if let Some(failure) = status

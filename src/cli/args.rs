@@ -180,7 +180,7 @@ pub enum Command {
     /// Show where one event, or each event of one key, is in Kafka, or why it is not there
     #[command(after_help = examples!["locate 4711", "locate --key 42 --group billing", "locate 4711 --at '2026-01-31 12:00'"])]
     Locate(LocateArgs),
-    /// List the events that continuous verification could not verify, or release them for pruning
+    /// List the events that are unverified, skipped or never streamed, or release them for pruning
     #[command(after_help = examples!["unverified", "unverified --release --verdict retention --reason 'older than the topic'"])]
     Unverified(UnverifiedArgs),
     /// Compare a poller's records with the worker's, and print the configuration and the steps to take
@@ -358,7 +358,7 @@ pub struct UnverifiedArgs {
     /// Select only the event with this ID; can be repeated
     #[arg(long, value_name = "EVENT_ID", allow_negative_numbers = true)]
     pub id: Vec<String>,
-    /// Select only events with this verdict or reason, such as missing or retention; can be repeated
+    /// Select only events with this verdict or reason, such as missing or retention; can be repeated. --release selects not_streamed and skipped only if they are named
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(Verdict::unverified_names()), hide_possible_values = true)]
     pub verdict: Vec<String>,
     /// With --release: select all rows that can no longer be compared with Kafka, instead of listed events

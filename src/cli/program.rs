@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _, ValueEnum as _};
 use tokio::{runtime::Builder, sync::watch};
 
-use crate::check::{Purpose, with_real_owner};
+use crate::check::{Purpose, with_missing_grants};
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
 use crate::cli::commands::{
     accept_gap, backfill, check, compare, demo, drop, handover, init, manual, parked, peek, prune,
@@ -112,7 +112,7 @@ async fn command(cli: Cli) -> Result<u8> {
     let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
     problem::link_to_runbook(&config);
     match configured_command(cli.command, &config).await {
-        Err(error) => Err(with_real_owner(&config, error).await),
+        Err(error) => Err(with_missing_grants(&config, error).await),
         code => code,
     }
 }

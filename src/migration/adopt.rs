@@ -214,7 +214,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     preconditions::refuse_other_stream(ctx).await?;
     preconditions::refuse_unsafe_server(ctx).await?;
     let slot = connector_slot(ctx).await?;
-    if migrations::upgrade(ctx).await?.is_break() {
+    if migrations::upgrade_for_takeover(ctx).await?.is_break() {
         return Ok(());
     }
     if ctx.row().await?.is_some() {

@@ -144,7 +144,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     require_replication(config).await?;
     require_worker_role(ctx, setup).await?;
     refuse_other_stream(ctx).await?;
-    if migrations::upgrade(ctx).await?.is_break() {
+    if migrations::upgrade_for_takeover(ctx).await?.is_break() {
         return Ok(());
     }
     ctx.disable_statement_timeout().await?;

@@ -293,7 +293,7 @@ async fn write_seal(
         }
     }
     position::increment_epoch(&transaction, slot).await?;
-    audit::record_seal(&transaction, slot, held).await?;
+    audit::record(&transaction, slot, &audit::SealDetail { held }).await?;
     transaction.commit().await.could_not(what)
 }
 

@@ -45,7 +45,7 @@ pub(crate) async fn has_lasting_ids(
     let (cycles, restarted_by, defined_by): (bool, Option<Xid>, Xid) =
         client.one(READ_TABLE, sql, &[&sequence]).await?;
     let (slot, chronology) = (&config.postgres.slot, Chronology::read(client).await?);
-    let set_up = milestones::set_up(client, &chronology, slot).await?;
+    let set_up = milestones::set_up(client, slot).await?;
     let is_recent = |xmin| Some(chronology.of_catalog_row(xmin)) > set_up;
     // A table that replaces another one can bring a new sequence, and needs a recovery.
     let may_be_replaced = is_recent(defined_by) && milestones::has_recovered(client, slot).await?;

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use tokio_postgres::error::SqlState;
-
 use crate::config::{Config, PostgresConfig};
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Diagnostic, quote};
@@ -11,7 +9,7 @@ use crate::error::{Cause, Error, Result};
 use crate::kafka::registry::RegistryErrorKind::{self, NotFound, Unusable};
 use crate::kafka::registry::{RegistryClient, RegistryError};
 use crate::postgres;
-use crate::state::notes::{self, KeySchema};
+use crate::state::slot::key_schemas::{self, KeySchema};
 
 /// The reason why a schema was not fetched.
 #[derive(Debug, thiserror::Error)]
@@ -215,7 +213,7 @@ impl SchemaFetcher {
         let (slot, subject) = (&self.postgres.slot, &name.subject);
         let mut sql = postgres::connect(&self.postgres).await?;
         loop {
-            let recorded = notes::key_schema(&sql.client, slot, subject).await?;
+            let recorded = key_schemas::read(&sql.client, slot, subject).await?;
             let schema = self.fetch_after(name, recorded).await?;
             self.check_encryption(name, &schema)?;
             let used = KeySchema {
@@ -226,18 +224,10 @@ impl SchemaFetcher {
             if recorded == Some(used) {
                 return Ok(schema);
             }
-            if recorded.is_none() || purpose == Purpose::Stream {
-                match notes::replace_key_schema(&mut sql.client, slot, subject, recorded, used)
-                    .await
-                {
-                    // The role of a command need not write notes. The worker records the schema at its first key.
-                    Err(e) if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) => {
-                        tracing::warn!(subject, version = used.version, "{}", e.line())
-                    }
-                    Err(e) => return Err(e.into()),
-                    Ok(false) => continue,
-                    Ok(true) => {}
-                }
+            if (recorded.is_none() || purpose == Purpose::Stream)
+                && !key_schemas::replace(&mut sql.client, slot, subject, recorded, used).await?
+            {
+                continue;
             }
             if let Some(change) = recorded.and_then(|old| key_change(subject, old, &schema)) {
                 tracing::warn!("{change}");
@@ -256,7 +246,7 @@ impl SchemaFetcher {
             return Ok(None);
         }
         let sql = postgres::connect(&self.postgres).await?;
-        notes::key_schema(&sql.client, &self.postgres.slot, &name.subject).await
+        key_schemas::read(&sql.client, &self.postgres.slot, &name.subject).await
     }
 
     /// Fetches a version of a subject, or the latest one.

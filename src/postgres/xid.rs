@@ -9,9 +9,8 @@
 //! | [`is_older`] | is among the 2^32 before the statement's snapshot, or up to 2^24 after it |
 //! | [`long_age`] | is among the 2^32 before the caller's transaction, or up to 2^24 after it |
 //! | [`nearest_full_xid`] | is less than 2^31 from the statement's snapshot, and can still be running |
-//! | [`Landmarks`] | is close to one of several known ones |
 //!
-//! The first three suit outbox rows and recent transactions. `state::chronology` dates older records.
+//! The first three suit outbox rows and recent transactions. `state::dating` and `state::chronology` date older ones.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -49,44 +48,6 @@ impl Xid {
 impl FullXid {
     pub(crate) fn xid(self) -> Xid {
         Xid(self.0 as u32)
-    }
-}
-
-/// Known transactions, which widen the ids of others that ran shortly before or after one of them.
-#[derive(Debug)]
-pub struct Landmarks {
-    /// The 32-bit values, in ascending order, from which on the next landmark is the nearest.
-    bounds: Vec<i64>,
-    /// The amounts that widen an id before the first bound, between two bounds, and after the last one.
-    epochs: Vec<i64>,
-}
-
-impl Landmarks {
-    /// `fallback` is the only landmark if no transaction is known.
-    pub fn new(known: impl IntoIterator<Item = FullXid>, fallback: FullXid) -> Self {
-        let mark = |xid: FullXid| (i64::from(xid.xid().0), xid.0);
-        let mut marks = Vec::from_iter(known.into_iter().map(mark));
-        if marks.is_empty() {
-            marks.push(mark(fallback));
-        }
-        marks.sort_unstable();
-        // The 32 bits form a circle, so the first and the last landmark are neighbours.
-        let (first, last) = (marks[0], marks[marks.len() - 1]);
-        marks.insert(0, (last.0 - CYCLE, last.1));
-        marks.push((first.0 + CYCLE, first.1));
-        let middle = |pair: &[(i64, i64)]| (pair[0].0 + pair[1].0 + 1).div_euclid(2);
-        Landmarks {
-            bounds: marks.windows(2).map(middle).collect(),
-            epochs: marks.iter().map(|(bits, full)| full - bits).collect(),
-        }
-    }
-
-    /// Returns an SQL expression for the transaction with these bits that is nearest to a landmark.
-    pub fn widen_sql(&self, xid: &str) -> String {
-        let (bits, bounds, epochs) = (format!("{xid}::text::bigint"), &self.bounds, &self.epochs);
-        format!(
-            "({bits} + (ARRAY{epochs:?}::bigint[])[width_bucket({bits}, ARRAY{bounds:?}::bigint[]) + 1])"
-        )
     }
 }
 

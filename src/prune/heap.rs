@@ -101,7 +101,7 @@ pub(super) async fn prune(
     let mut pruner = RowPruner {
         source: RowSource::of(client, rules, heap).await?,
         client,
-        noted_for: report.is_noted.then_some(slot),
+        slot,
         proven,
         heap,
         references,
@@ -301,8 +301,8 @@ impl RowSource {
 struct RowPruner<'a> {
     client: &'a mut Client,
     source: RowSource,
-    /// The slot that records each batch before it is deleted, if the role may write its notes.
-    noted_for: Option<&'a str>,
+    /// The slot that records each batch before it is deleted.
+    slot: &'a str,
     /// See [`TableRules::deletable`].
     proven: &'a Condition,
     heap: &'a Heap,
@@ -418,9 +418,7 @@ impl RowPruner<'_> {
                     "not tried, because the server rejected too many consecutive deletes",
                 )
             } else {
-                if let Some(slot) = self.noted_for {
-                    record_pruning(&*self.client, slot, self.heap.oid, size as i64).await?;
-                }
+                record_pruning(&*self.client, self.slot, self.heap.oid, size as i64).await?;
                 self.delete(delete, batch)
                     .await
                     .or_else(outcome_of)

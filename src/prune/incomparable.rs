@@ -61,9 +61,9 @@ async fn count(client: &Client, config: &Config) -> Result<u64> {
         let mut verified = stored.iter().flat_map(|it| &it.cursor.tables);
         let verified = verified.find(|it| it.oid == oid);
         let mut rows = unlisted_rows(client, slot, verified, &standings, true).await?;
-        if let Some(stored) = &stored {
+        if stored.is_some() {
             let event = &standings.event;
-            let is_listed = Listed::Incomparable.rows(&stored.name, oid, &event.id, &event.key);
+            let is_listed = Listed::Incomparable.rows(slot, oid, &event.id, &event.key);
             rows = rows.or(&Condition::new(is_listed));
         }
         for range in PageRanges::read(client, oid).await?.conditions {

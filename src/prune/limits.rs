@@ -71,9 +71,6 @@ pub(crate) struct PruneReport {
     /// See [`Done::inputs`].
     #[serde(skip)]
     pub inputs: String,
-    /// Whether the rows were [recorded](crate::state::rows::deletes) before they were deleted.
-    #[serde(skip)]
-    pub is_noted: bool,
     /// The warning that transaction ids wrap around within the retention period.
     #[serde(skip)]
     pub wraparound: Option<Diagnostic>,

@@ -21,8 +21,8 @@ use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
 use crate::postgres::xid::FullXid;
 use crate::postgres::{self, Query};
+use crate::state::privileges;
 use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
-use crate::state::rows::deletes;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::verification::{self, VerifiedTable};
 use crate::state::rows::watermark::Watermark;
@@ -105,7 +105,6 @@ pub(crate) async fn pass(
     if done.is_some_and(|done| done.inputs.as_ref() == Some(&report.inputs)) {
         return report.failure.take().map_or(Ok(report), Err);
     }
-    report.is_noted = !limits.dry_run && deletes::may_record_pruning(client).await?;
     report.before = Some(watermark.taken_at.clone());
     report.xid = watermark.xid;
     report.wraparound =
@@ -243,7 +242,9 @@ impl Slots {
             let oid = own.state.row.table_oid(&table.name())?;
             let mut present = VerifiedTable::of(client, table, oid).await?;
             present.inherit(stored.cursor.table(&present), FullXid::MAX);
-            if present.has_backlog() || unverified::has_entries(client, &stored.name, oid).await? {
+            if present.has_backlog()
+                || unverified::has_entries(client, &own.state.slot, oid).await?
+            {
                 return Ok(false);
             }
         }
@@ -289,7 +290,7 @@ impl Slots {
         if let Some(other) = verification::slot_without_passes(client, &own.state.slot).await? {
             return Ok(Some(verification::describe_slot_without_passes(&other)));
         }
-        if let Err(e) = verification::require_privileges(client).await {
+        if let Err(e) = privileges::require_to_verify(client).await {
             return Ok(Some(e.diagnostic()));
         }
         Ok(self.streams.iter().find_map(|stream| {

@@ -65,8 +65,8 @@ pub(super) struct RuleContext<'a> {
 /// SQL conditions on row `r`, for one slot.
 struct SlotRules {
     name: String,
-    /// The [`VerificationRow::name`] under which the slot lists rows.
-    list: Option<String>,
+    /// Whether a pass has ever begun, without which the slot lists no rows.
+    has_list: bool,
     /// That the stream has included the row, as far as its partition shows.
     is_traced: Condition,
     /// That a pass has compared the row.
@@ -118,7 +118,7 @@ impl<'a> TableRules<'a> {
         let proof = DeliveryProof::new(client, &states, context.retention).await?;
         let filters = RowFilters::read(client, &publications).await?;
         let began = Instant::now();
-        let standings = Standings::read(client, &names, table, oid).await?;
+        let standings = Standings::read_for_pruning(client, &names, table, oid).await?;
         let scan_time = began.elapsed();
         if let Some(entries) = &standings.not_streamed {
             entries.check_ids(client, &table.name()).await?;
@@ -135,12 +135,10 @@ impl<'a> TableRules<'a> {
         let mut had_updates = false;
         for (index, stream) in streams.iter().enumerate() {
             let name = &stream.state.slot;
-            let list = stream.verification.as_ref().map(|row| row.name.clone());
             let mut verified = stream.verified(oid);
             // The entries of another id column match no row. Its own pass compares all rows again.
-            if let Some(list) = &list
-                && verified.is_some_and(|table| !table.has_id_of(&present))
-                && unverified::has_entries(client, list, oid).await?
+            if verified.is_some_and(|table| !table.has_id_of(&present))
+                && unverified::has_entries(client, name, oid).await?
             {
                 verified = None;
                 let why = format!(
@@ -159,7 +157,7 @@ impl<'a> TableRules<'a> {
                 incomparable::unlisted_rows(client, name, verified, &standings, index == 0).await?;
             slots.push(SlotRules {
                 name: name.clone(),
-                list,
+                has_list: stream.verification.is_some(),
                 is_traced: Condition::is_in_heaps(&traced, &oids),
                 is_compared: match index == 0 && context.assumes_pass {
                     true => Condition::TRUE,
@@ -284,9 +282,10 @@ impl<'a> TableRules<'a> {
 
     fn is_listed(&self, slot: &SlotRules, listed: Listed) -> Condition {
         let event = &self.standings.event;
-        let rows =
-            |list: &String| Condition::new(listed.rows(list, self.oid, &event.id, &event.key));
-        slot.list.as_ref().map_or(Condition::FALSE, rows)
+        match slot.has_list {
+            true => Condition::new(listed.rows(&slot.name, self.oid, &event.id, &event.key)),
+            false => Condition::FALSE,
+        }
     }
 }
 

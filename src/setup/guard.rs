@@ -249,7 +249,7 @@ pub(crate) async fn teardown_sql(
         SlotRows::NotStreamed.delete_sql(slot),
         SlotRows::Published.delete_sql(slot),
         SlotRows::Watermarks.delete_sql(slot),
-        SlotRows::Notes.delete_sql(slot),
+        SlotRows::Observations.delete_sql(slot),
         SlotRows::Quarantine.delete_sql(slot),
         position::delete_sql(slot),
     ];

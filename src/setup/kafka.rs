@@ -200,15 +200,8 @@ pub(super) async fn accept_topics(ctx: &Context<'_>, is_new: bool) -> Result<()>
     if ctx.dry_run {
         outcome = "-- record";
     } else if accepted != recorded {
-        let record = async {
-            recorded.copy_notes(client, config).await?;
-            accepted.record(client, slot).await
-        };
-        match record.await {
-            // insufficient_privilege: an `init` that changes nothing else also works with the worker's role.
-            Err(e) if e.sqlstate() == Some("42501") => outcome = "note: this role cannot record",
-            written => written?,
-        }
+        recorded.copy_starts(client, config).await?;
+        accepted.record(client, slot).await?;
     }
     if !changed.is_empty() || (!is_new && !recorded.reformatted(config).is_empty()) {
         note(EARLIER_EVENTS);

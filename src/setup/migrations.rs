@@ -1,19 +1,23 @@
 //! Creates schema `outbox_tailer`, or upgrades that of an earlier release.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
 
-use crate::core::{Step, quote::Command};
-use crate::error::{Error, Result};
+use crate::core::{Diagnostic, Step, quote::Command};
+use crate::error::{Error, ErrorKind, Result};
 use crate::output::{outln, print_lines};
 use crate::postgres::Query;
-use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::{columns::check_columns, slot::database};
 use crate::setup::preconditions::{refuse_other_stream, refuse_unsafe_server};
 use crate::state::context::Context;
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema::{self, Shape, VERSION};
+use crate::state::slot::{diagnosis, position};
 
 const SCHEMA: &str = include_str!("../../migrations/worker/schema.sql");
+const UPGRADE: &str = include_str!("../../migrations/worker/upgrade-to-5.sql");
 const SAMPLE: &str = include_str!("../../migrations/sample/orders.sql");
 
 /// Creates the schema if it is missing. The dry run of a cutover prints a summary, not the SQL.
@@ -33,33 +37,110 @@ pub(crate) async fn create(ctx: &Context<'_>, is_cutover: bool) -> Result<()> {
     Ok(())
 }
 
-/// Upgrades the schema of an earlier release, if the configuration belongs to this database.
+/// Upgrades the schema of an earlier release, which halts the workers of that release. `allowed` are the other
+/// slots whose workers may halt.
 ///
-/// Call it before any check of the stream. A halted stream fails those checks, and the commands that
-/// repair it need the upgrade. A dry run must end after an upgrade, because they read the new tables.
-pub(crate) async fn upgrade(ctx: &Context<'_>) -> Result<ControlFlow<()>> {
+/// For a healthy stream, `check` must first fail wherever the command would fail later. Any other stream is
+/// upgraded before its checks, because the commands that repair it need the new tables. A dry run must end after
+/// an upgrade, because the other steps read them too.
+pub(crate) async fn upgrade(
+    ctx: &Context<'_>,
+    allowed: &[String],
+    check: impl AsyncFnOnce() -> Result<()>,
+) -> Result<ControlFlow<()>> {
     if Shape::read(ctx.client()).await? != Shape::Earlier {
         return Ok(ControlFlow::Continue(()));
     }
     check_configuration(ctx).await?;
+    let others = position::other_slots(ctx.client(), ctx.slot_name()).await?;
+    refuse_other_slots(ctx.row().await?.is_some(), &others, allowed)?;
+    if is_healthy(ctx).await? {
+        match check().await {
+            // The stream is not healthy after all.
+            Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => {}
+            checked => checked?,
+        }
+    }
+    let script = UPGRADE.replace("\\ir schema.sql", SCHEMA);
     if ctx.dry_run {
-        print_lines(SCHEMA);
+        print_lines(&script);
         outln!("-- the other steps can be shown only after this upgrade");
         return Ok(ControlFlow::Break(()));
     }
-    // The new primary key of `not_streamed` can take long.
-    let sql = format!("SET LOCAL statement_timeout = 0;\n{SCHEMA}");
-    let what = "upgrade schema outbox_tailer";
-    if let Err(e) = ctx.client().script(what, &sql).await {
-        return Err(
-            match e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) {
-                true => needs_owner(e.cause(), &schema::owner(ctx.client()).await?),
-                false => e,
-            },
-        );
-    }
-    outln!("upgraded schema outbox_tailer to version {VERSION}");
+    convert(ctx, &script).await?;
+    outln!(
+        "upgraded schema outbox_tailer to version {VERSION}; workers of earlier releases halt, so replace them now"
+    );
     Ok(ControlFlow::Continue(()))
+}
+
+/// Works like [`upgrade`] for a command that takes an outbox over. It leaves a healthy stream to `init`.
+pub(crate) async fn upgrade_for_takeover(ctx: &Context<'_>) -> Result<ControlFlow<()>> {
+    upgrade(ctx, &[], async || Shape::Earlier.require_current()).await
+}
+
+/// Fails unless the workers of all `others` may halt. `has_stream` says whether the configured slot is set up.
+fn refuse_other_slots(has_stream: bool, others: &[String], allowed: &[String]) -> Result<()> {
+    if others.is_empty() || (has_stream && others.iter().all(|slot| allowed.contains(slot))) {
+        return Ok(());
+    }
+    let error = Error::usage(format!(
+        "schema outbox_tailer needs an upgrade, but other replication slots use it: {}",
+        others.join(", ")
+    ))
+    .because("their workers would halt until they are replaced with this release");
+    if !has_stream {
+        return Err(error.with_hint("first run init with the configuration of one of those slots"));
+    }
+    let allow = |init: Command, slot: &String| init.option("--also-upgrade", slot);
+    let init = others.iter().fold(Command::tailer("init"), allow);
+    Err(error.with_step(Step::with("once you can replace all of them, run", init)))
+}
+
+/// Returns whether a worker can stream from the slot, as far as the position row and the slot show.
+async fn is_healthy(ctx: &Context<'_>) -> Result<bool> {
+    let (client, name) = (ctx.client(), ctx.slot_name());
+    let Some(row) = ctx.row().await? else {
+        return Ok(false);
+    };
+    let (slot, database) = (ctx.slot().await?, database(client).await?);
+    let ownership = Ownership::read(client, name).await?;
+    Ok(row.refusal.is_none()
+        && row.seal.is_none()
+        && diagnosis::existing(name, slot.as_ref(), true, &database).is_none()
+        && ownership.is_none_or(|it| it.phase == OwnershipPhase::Streaming))
+}
+
+/// Runs the upgrade. Workers queue behind its locks, so it waits only briefly for each, and tries again.
+async fn convert(ctx: &Context<'_>, script: &str) -> Result<()> {
+    // Above the default `deadlock_timeout`, after which the server cancels an autovacuum.
+    let sql =
+        format!("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '1500ms';\n{script}");
+    let is_in_use =
+        "schema outbox_tailer is in use, as by pg_dump, a backfill, a verification pass or pruning";
+    let mut waiting = ctx.waiter();
+    loop {
+        let Err(e) = ctx
+            .client()
+            .script("upgrade schema outbox_tailer", &sql)
+            .await
+        else {
+            return Ok(());
+        };
+        match e.sqlstate().map(SqlState::from_code) {
+            Some(SqlState::INSUFFICIENT_PRIVILEGE) => {
+                return Err(needs_owner(e.cause(), &schema::owner(ctx.client()).await?));
+            }
+            Some(SqlState::LOCK_NOT_AVAILABLE | SqlState::T_R_DEADLOCK_DETECTED) => {}
+            _ => return Err(e),
+        }
+        let given_up = || {
+            Diagnostic::new(format!("nothing was upgraded: {is_in_use}"))
+                .with_hint("run this command again once that has ended, or stop the workers first")
+        };
+        waiting.pause(Duration::from_secs(1), given_up).await?;
+        waiting.note_once("", || format!("waiting: {is_in_use}"));
+    }
 }
 
 fn needs_owner(cause: String, owner: &str) -> Error {
@@ -98,4 +179,24 @@ pub(crate) async fn create_sample(ctx: &Context<'_>) -> Result<()> {
     ctx.client().script(what, &sql).await?;
     outln!("created the sample tables sales_order and outbox_event");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_halts_only_the_other_slots_that_are_named() {
+        let others = ["a", "b"].map(String::from);
+        assert!(refuse_other_slots(false, &[], &[]).is_ok());
+        assert!(refuse_other_slots(true, &others, &others).is_ok());
+        let one_named = refuse_other_slots(true, &others, &others[..1]).unwrap_err();
+        assert!(
+            one_named
+                .line()
+                .contains("init --also-upgrade a --also-upgrade b")
+        );
+        // The checks of a new stream would follow the upgrade.
+        assert!(refuse_other_slots(false, &others, &others).is_err());
+    }
 }

@@ -90,6 +90,18 @@ impl SourceChanges {
         })
     }
 
+    pub(crate) fn added(&self) -> &[TableConfig] {
+        &self.added
+    }
+
+    pub(crate) fn left_out(&self) -> &[Error] {
+        &self.left_out
+    }
+
+    pub(crate) fn removes_any(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.added.is_empty() && self.removed.is_empty()
     }

@@ -6,39 +6,33 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::audit::writer::Writer;
 use super::audit::{
     AcceptLostTopicDetail, AddTableDetail, AuditAction, AuditDetail as _, CutoverDetail,
     Destinations, READ, actions_sql, last_sql, with_keys,
 };
-use super::chronology::Chronology;
+use super::dating;
 use super::rows::verification::last_release_sql;
 use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::xid::{FullXid, is_older};
 
-/// Returns the writer of the slot's newest record that meets an SQL condition.
-async fn last_writer(client: &impl Query, slot: &str, condition: &str) -> Result<Option<Writer>> {
-    let sql = last_sql(&Writer::of_milestone_sql(), condition);
-    client.optional(READ, &sql, &[&slot]).await
+/// Returns the transaction of the slot's newest record that meets an SQL condition.
+async fn date_of_last(client: &impl Query, slot: &str, condition: &str) -> Result<Option<FullXid>> {
+    let sql = format!("SELECT ({})", last_sql(&dating::exact("a"), condition));
+    client.one(READ, &sql, &[&slot]).await
 }
 
 /// Returns the transaction that first set the slot up.
-pub(crate) async fn set_up(
-    client: &impl Query,
-    chronology: &Chronology,
-    slot: &str,
-) -> Result<Option<FullXid>> {
+pub(crate) async fn set_up(client: &impl Query, slot: &str) -> Result<Option<FullXid>> {
     let is_first = "id = (SELECT min(id) FROM outbox_tailer.audit WHERE slot = $1)";
-    let writer = last_writer(client, slot, is_first).await?;
-    Ok(writer.and_then(|writer| chronology.known(&writer)))
+    date_of_last(client, slot, is_first).await
 }
 
 /// Returns whether a recovery has ever replaced the slot.
 pub(crate) async fn has_recovered(client: &impl Query, slot: &str) -> Result<bool> {
-    let last = last_writer(client, slot, "action = 'recover'").await?;
-    Ok(last.is_some())
+    let sql = format!("SELECT EXISTS ({})", last_sql("", "action = 'recover'"));
+    client.one(READ, &sql, &[&slot]).await
 }
 
 /// Returns an SQL condition that row `r` is older than the [`takeover`].
@@ -59,10 +53,7 @@ pub(crate) async fn takeover(client: &impl Query, slot: &str) -> Result<Option<F
         takeovers = actions_sql(AuditAction::is_takeover),
         ends = actions_sql(AuditAction::ends_stream)
     );
-    Ok(match last_writer(client, slot, &is_takeover).await? {
-        Some(writer) => Chronology::read(client).await?.known(&writer),
-        None => None,
-    })
+    date_of_last(client, slot, &is_takeover).await
 }
 
 /// Returns whether an operator has released the incomparable rows since the slot's last cutover.
@@ -90,54 +81,39 @@ pub(super) async fn cutover_after_id(
                WHERE d.slot = $1 AND d.id > a.id AND d.action = 'destinations' ORDER BY d.id LIMIT 1))))",
         ends = actions_sql(AuditAction::ends_cutover_after_id)
     );
-    let columns = format!("detail, {}", Writer::of_milestone_sql());
+    let columns = format!("detail, {}", dating::exact("a"));
     let sql = last_sql(&columns, &is_in_effect);
-    let found: Option<(Value, Writer)> = client
+    let found: Option<(Value, Option<FullXid>)> = client
         .optional(READ, &sql, &[&slot, &qualified(table), &table.entry()])
         .await?;
-    let Some((detail, writer)) = found else {
-        return Ok(None);
-    };
-    let xid = Chronology::read(client).await?.known(&writer);
-    Ok(xid.map(|xid| (CutoverDetail::from_stored(detail), xid)))
+    Ok(found.and_then(|(detail, xid)| Some((CutoverDetail::from_stored(detail), xid?))))
 }
 
-/// Returns the writer of the record that last accepted a loss, by topic.
+/// Returns the transaction that last accepted a loss, by topic.
 pub(crate) async fn accepted_losses(
     client: &impl Query,
     slot: &str,
-) -> Result<BTreeMap<String, Writer>> {
+) -> Result<BTreeMap<String, FullXid>> {
     let sql = with_keys!(AcceptLostTopicDetail { topic } =>
-        "SELECT DISTINCT ON (1) detail->>'{topic}', {writer} FROM outbox_tailer.audit a
-         WHERE slot = $1 AND action = $2 AND detail ? '{topic}' ORDER BY 1, id DESC",
-        writer = Writer::of_milestone_sql()
+        "SELECT * FROM (
+           SELECT DISTINCT ON (1) detail->>'{topic}', {xid} AS xid FROM outbox_tailer.audit a
+           WHERE slot = $1 AND action = $2 AND detail ? '{topic}' ORDER BY 1, id DESC) last
+         WHERE xid IS NOT NULL",
+        xid = dating::exact("a")
     );
     let action = AuditAction::AcceptLostTopic.name();
-    let losses: Vec<(String, Writer)> = client.rows(READ, &sql, &[&slot, &action]).await?;
+    let losses: Vec<(String, FullXid)> = client.rows(READ, &sql, &[&slot, &action]).await?;
     Ok(BTreeMap::from_iter(losses))
 }
 
 /// Returns an SQL condition that row `r` was written after the newest audit record of any slot.
 pub(crate) async fn follows_last_command(client: &impl Query) -> Result<String> {
     let sql = format!(
-        "SELECT {} FROM outbox_tailer.audit ORDER BY id DESC LIMIT 1",
-        Writer::of_audit_sql()
+        "SELECT {} FROM outbox_tailer.audit a ORDER BY id DESC LIMIT 1",
+        dating::latest("a")
     );
-    let writer: Option<Writer> = client.optional(READ, &sql, &[]).await?;
-    let Some(writer) = writer else {
-        return Ok("false".to_owned());
-    };
-    let last = Chronology::read(client).await?.latest(&writer);
-    Ok(format!("NOT ({})", is_older("r", last + 1)))
-}
-
-/// Returns the writers of the slots' records, except for those of frequent commands that add no entry
-/// to `not_streamed`. Each entry was written by one of these transactions, or close to one.
-pub(super) async fn of_commands(client: &impl Query, slots: &[&str]) -> Result<Vec<Writer>> {
-    let sql = format!(
-        "SELECT {} FROM outbox_tailer.audit
-         WHERE slot = ANY ($1) AND action NOT IN ('prune', 'backfill', 'skip', 'publish-existing')",
-        Writer::of_audit_sql()
-    );
-    client.rows(READ, &sql, &[&slots]).await
+    let last: Option<FullXid> = client.optional(READ, &sql, &[]).await?;
+    Ok(last.map_or("false".to_owned(), |xid| {
+        format!("NOT ({})", is_older("r", xid + 1))
+    }))
 }

@@ -7,20 +7,18 @@ use crate::core::{Diagnostic, quote::Command};
 use crate::error::{Cause, Error, Refusal, Result};
 use crate::postgres::Query;
 
-/// The version that `migrations/worker/schema.sql` records. A running worker refuses a higher one
-/// at its next connection, so a change that only adds does not raise it.
-pub(crate) const VERSION: i32 = 4;
+/// The version that `migrations/worker/schema.sql` records.
+pub(crate) const VERSION: i32 = 5;
 
 /// The key of the advisory lock that serializes setup commands.
 pub(super) const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
 
 const READ_CATALOGS: &str = "read the system catalogs";
 
-/// Which tables and columns the schema has. All other code assumes [`Shape::Current`].
+/// Which version the schema has. All other code assumes [`Shape::Current`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
     Missing,
-    /// An earlier release has created only what its configuration needed.
     Earlier,
     Current,
 }
@@ -28,21 +26,15 @@ pub(crate) enum Shape {
 impl Shape {
     /// Fails with a refusal if the schema is newer than this program.
     pub(crate) async fn read(client: &impl Query) -> Result<Self> {
-        // Version 4 was recorded before it had the column and the second grant. A dump can omit both grants.
-        let sql = "SELECT coalesce(max(version), 0), coalesce(
-                     to_regclass('outbox_tailer.set_aside') IS NOT NULL
-                     AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_tailer.not_streamed') AND attname = 'content')
-                     AND (has_any_column_privilege('public', to_regclass('outbox_tailer.unverified'), 'SELECT')
-                          OR NOT has_table_privilege('public', to_regclass('outbox_tailer.verification'), 'SELECT')), false)
-                   FROM outbox_tailer.schema_version";
+        let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
         if !exists(client).await? {
             return Ok(Self::Missing);
         }
         let what = "read outbox_tailer.schema_version";
         match client.one(what, sql, &[]).await? {
-            (VERSION, true) => Ok(Self::Current),
-            (..=VERSION, _) => Ok(Self::Earlier),
-            (found, _) => {
+            VERSION => Ok(Self::Current),
+            ..VERSION => Ok(Self::Earlier),
+            found => {
                 let what = format!(
                     "schema outbox_tailer has version {found}, but this program supports only up to version {VERSION}"
                 );
@@ -108,7 +100,8 @@ pub(crate) enum SlotRows {
     /// The existing rows that `init` has published.
     Published,
     Watermarks,
-    Notes,
+    /// What workers and commands have learned about the stream, its topics and its tables.
+    Observations,
     /// The quarantined events, including staged ones.
     Quarantine,
     /// The state of verification.
@@ -117,27 +110,39 @@ pub(crate) enum SlotRows {
     Ownership,
 }
 
+/// The tables of [`SlotRows::Observations`], apart from `expired_events`.
+const OBSERVATION_TABLES: [&str; 11] = [
+    "blocked_event",
+    "catalog_writer",
+    "delete_count",
+    "destination_start",
+    "key_schema",
+    "lost_topic",
+    "mapping",
+    "pruned_rows",
+    "pruning",
+    "row_ages",
+    "topic_offset",
+];
+
 impl SlotRows {
     /// Returns the SQL that deletes these rows of a slot.
     pub(crate) fn delete_sql(self, slot: &str) -> String {
-        let [slot, prefix, published, sending] = ["", "/", "/published", "/sending"]
-            .map(|suffix| escape_literal(&format!("{slot}{suffix}")));
-        let of_slot = format!("slot = {slot}");
-        let with_suffixes = format!("split_part(slot, '/', 1) = {slot}");
-        let delete =
-            |table, condition: &str| format!("DELETE FROM outbox_tailer.{table} WHERE {condition}");
+        let slot = escape_literal(slot);
+        let delete = |table| format!("DELETE FROM outbox_tailer.{table} WHERE slot = {slot}");
         match self {
-            Self::NotStreamed => delete("not_streamed", &of_slot),
-            Self::Published => delete("not_streamed", &format!("slot IN ({published}, {sending})")),
-            Self::Watermarks => delete("watermark", &of_slot),
-            Self::Notes => delete("watermark", &format!("starts_with(slot, {prefix})")),
-            Self::Quarantine => delete("set_aside", &with_suffixes),
-            Self::Verification => {
-                delete("unverified", &with_suffixes)
-                    + ";\n"
-                    + &delete("verification", &with_suffixes)
-            }
-            Self::Ownership => delete("ownership", &of_slot),
+            Self::NotStreamed => delete("not_streamed"),
+            Self::Published => ["published_row", "sending_row"].map(delete).join(";\n"),
+            Self::Watermarks => delete("watermark"),
+            // The counts of commands outlast the slot, as their audit records do.
+            Self::Observations => format!(
+                "{};\n{} AND publisher = 'worker'",
+                OBSERVATION_TABLES.map(delete).join(";\n"),
+                delete("expired_events")
+            ),
+            Self::Quarantine => format!("{} OR staged_for = {slot}", delete("set_aside")),
+            Self::Verification => ["unverified", "verification"].map(delete).join(";\n"),
+            Self::Ownership => delete("ownership"),
         }
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod consistent_point;
 pub(crate) mod diagnosis;
 pub(crate) mod forks;
+pub(crate) mod key_schemas;
 pub(crate) mod mappings;
 pub(crate) mod position;
 pub(crate) mod recovery;

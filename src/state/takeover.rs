@@ -53,7 +53,7 @@ impl Unfinished {
             OwnershipPhase::Draining => Some(Self::Cutover),
             OwnershipPhase::Streaming => {
                 let cutover = audit::last_cutover(client, &ownership.slot).await?;
-                (cutover.keys_move && !cutover.consumers_caught_up).then_some(Self::Consumers)
+                (cutover.keys_move && !ownership.consumers_caught_up).then_some(Self::Consumers)
             }
             OwnershipPhase::Returning | OwnershipPhase::Returned => None,
         })

@@ -105,7 +105,7 @@ impl StreamHistory {
             let (set_up_ms, were_keys_moved) = audit::overview(client, slot).await?;
             history.set_up_ms = set_up_ms;
             let chronology = &history.chronology;
-            let set_up = milestones::set_up(client, chronology, slot).await?;
+            let set_up = milestones::set_up(client, slot).await?;
             history.set_up_xid = set_up.map_or(0, |xid| xid.0);
             let destinations = Destinations::read(client, slot).await?;
             history.earlier_destinations = destinations.earlier(client, config, &row).await?;
@@ -118,10 +118,8 @@ impl StreamHistory {
             if is_for_pruning {
                 history.mappings.require_used()?;
                 // A pass raises no alarm over an accepted loss.
-                for (topic, writer) in milestones::accepted_losses(client, slot).await? {
-                    if let Some(xid) = chronology.known(&writer) {
-                        history.accepted_losses.insert(topic, xid.0);
-                    }
+                for (topic, xid) in milestones::accepted_losses(client, slot).await? {
+                    history.accepted_losses.insert(topic, xid.0);
                 }
             }
             if were_keys_moved || row.check_partitioner(config).is_err() {
@@ -133,8 +131,7 @@ impl StreamHistory {
                 && let Some(verified) = verification::read(client, slot).await?
                 && verified.status.unverified_events.contains_key("missing")
             {
-                history.missing_list =
-                    Some(ListedEvents::read(client, config, &verified.name).await?);
+                history.missing_list = Some(ListedEvents::read(client, config).await?);
             }
             history.filters = RowFilters::of(client, config).await?;
         }

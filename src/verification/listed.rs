@@ -12,8 +12,7 @@ use crate::state::undelivered::unverified::Recheck;
 
 /// A slot's entries in `outbox_tailer.unverified`.
 pub(super) struct ListedEvents {
-    /// The slot's [`VerificationRow::name`](crate::state::rows::verification::VerificationRow::name).
-    pub name: String,
+    pub slot: String,
     pub row: PositionRow,
     /// The tables whose entries name their rows by the id alone. The `key` setting has changed, so an
     /// entry can have the earlier key, and no two rows have the same id.
@@ -21,7 +20,7 @@ pub(super) struct ListedEvents {
 }
 
 impl ListedEvents {
-    pub(super) async fn read(client: &Client, config: &Config, name: &str) -> Result<Self> {
+    pub(super) async fn read(client: &Client, config: &Config) -> Result<Self> {
         let slot = &config.postgres.slot;
         let row = position::require(client, slot).await?;
         let recorded = Destinations::read(client, slot).await?;
@@ -31,8 +30,8 @@ impl ListedEvents {
             let event = EventSql::read(client, table, row.table_oid(&table.name())?).await?;
             rekeyed.extend((event.is_id_unique || event.id_type == "uuid").then_some(event.table));
         }
-        let name = name.to_owned();
-        Ok(ListedEvents { name, row, rekeyed })
+        let slot = slot.clone();
+        Ok(ListedEvents { slot, row, rekeyed })
     }
 
     pub(super) fn is_rekeyed(&self, table: u32) -> bool {
@@ -42,6 +41,6 @@ impl ListedEvents {
     /// Returns the SQL condition for the rows of a table that have such an entry.
     pub(super) fn rows(&self, recheck: Recheck, table: &StoredTable) -> String {
         let key = (!self.is_rekeyed(table.oid)).then_some(&*table.key);
-        recheck.rows(&self.name, table.oid, &table.id, key)
+        recheck.rows(&self.slot, table.oid, &table.id, key)
     }
 }

@@ -38,6 +38,7 @@ use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
 use crate::postgres::time::now_ms;
 use crate::postgres::xid::FullXid;
 use crate::postgres::{self, Query, SqlSession};
+use crate::state::privileges;
 use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::verification::{
     self, FinishedPass, VerificationCursor, VerificationRow, VerifiedTable,
@@ -83,11 +84,10 @@ pub(crate) async fn run(config: &Config, is_first: bool, timer: &ScanTimer) -> R
         ));
     }
     let stored = read_or_insert(client, config).await?;
-    let name = stored.name.clone();
     let passed = compare_new_rows(config, client, stored, is_first, timer).await;
     if let Err(e) = &passed {
         // The caller logs the error. It cannot be stored if it is that PostgreSQL is down.
-        let _ = verification::record_failure(client, &name, &e.line()).await;
+        let _ = verification::record_failure(client, &config.postgres.slot, &e.line()).await;
     }
     passed
 }
@@ -123,7 +123,7 @@ async fn connect(config: &Config) -> Result<SqlSession> {
     // This session is idle while another one compares.
     let no_timeouts = "SET statement_timeout = 0; SET idle_session_timeout = 0";
     sql.client.script(START, no_timeouts).await?;
-    verification::require_privileges(&sql.client).await?;
+    privileges::require_to_verify(&sql.client).await?;
     Ok(sql)
 }
 
@@ -224,7 +224,7 @@ async fn compare_new_rows(
     is_first: bool,
     timer: &ScanTimer,
 ) -> Result<PassReport> {
-    let (slot, name) = (&config.postgres.slot, &stored.name);
+    let slot = &config.postgres.slot;
     let row = position::read(client, slot).await?;
     let row = row.ok_or_else(|| not_set_up(slot))?;
     let last_event_at = position::read_view(client, slot, |at| at)
@@ -233,7 +233,7 @@ async fn compare_new_rows(
     let start = PassStart::read(config, client, &row).await?;
     let counted_at = tokio::time::Instant::now() + STATISTICS_DELAY;
     let mut previous = usable(stored.cursor, &row, start.xmax);
-    let committed_before = wait_for_stream(client, slot, name, start.xmax).await?;
+    let committed_before = wait_for_stream(client, slot, start.xmax).await?;
     // A record that is lost before this is missing below, and the next pass notices a later loss.
     lost_topics::check_last_records(client, config, slot).await?;
     // A partition that is not among these is created by a transaction of a later pass.
@@ -249,7 +249,7 @@ async fn compare_new_rows(
     let mut pass = Pass {
         config,
         client,
-        name,
+        slot,
         rate: (config.verify.map(|verify| verify.rate))
             .unwrap_or(rate.try_into().unwrap_or(u32::MAX)),
         timer,
@@ -299,7 +299,7 @@ async fn compare_old_rows(
     let mut pass = Pass {
         config,
         client,
-        name: &stored.name,
+        slot: &config.postgres.slot,
         rate: u32::MAX,
         timer: &ScanTimer::default(),
         committed_before: watermark.lsn,
@@ -342,7 +342,7 @@ async fn finish(
         compared_events: pass.report.compared_events,
         had_events,
     };
-    verification::finish_pass(pass.client, pass.name, &finished).await?;
+    verification::finish_pass(pass.client, pass.slot, &finished).await?;
     Ok(pass.report)
 }
 
@@ -388,11 +388,11 @@ async fn read_tables(
 /// or is idle just before their end. Returns an LSN before which they committed.
 ///
 /// There is no timeout, because a new attempt would only have later transactions to wait for.
-async fn wait_for_stream(client: &Client, slot: &str, name: &str, xmax: FullXid) -> Result<Lsn> {
+async fn wait_for_stream(client: &Client, slot: &str, xmax: FullXid) -> Result<Lsn> {
     let began = Instant::now();
     let pause = async |waiting_for: String| {
         if began.elapsed() >= REPORT_WAIT_AFTER {
-            verification::record_failure(client, name, &waiting_for).await?;
+            verification::record_failure(client, slot, &waiting_for).await?;
         }
         sleep((began.elapsed() / 4).clamp(Duration::from_millis(50), Duration::from_secs(5))).await;
         Ok::<_, Error>(())

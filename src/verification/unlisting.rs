@@ -12,6 +12,7 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::Selection;
 use crate::output::note;
 use crate::postgres;
+use crate::state::privileges;
 use crate::state::rows::verification;
 use crate::state::slot::position;
 use crate::state::undelivered::unverified::{self, Recheck};
@@ -23,7 +24,7 @@ pub(super) async fn clear(list: &ListedEvents, client: &Client, summary: Summary
         let oid = list.row.table_oid(&event.table)?;
         Ok(event.into_entry(oid))
     });
-    unverified::delete_all(client, &list.name, &list.rekeyed, entries).await
+    unverified::delete_all(client, &list.slot, &list.rekeyed, entries).await
 }
 
 /// Searches the whole topics for the unverified events of one table or of all, and unlists those that
@@ -35,14 +36,17 @@ pub(crate) async fn unlist_present(config: &Config, table: Option<String>) -> Re
         return Ok(0);
     }
     let stored = verification::read(client, slot).await?;
-    let Some(stored) = stored.filter(|stored| stored.status.unverified_total() > 0) else {
-        return Ok(0);
-    };
-    if verification::require_privileges(client).await.is_err() {
-        note("note: this role cannot update the list of unverified events");
+    if stored.is_none_or(|stored| stored.status.unverified_total() == 0) {
         return Ok(0);
     }
-    let list = ListedEvents::read(client, config, &stored.name).await?;
+    if let Err(e) = privileges::require_to_verify(client).await {
+        note(&format!(
+            "note: the list of unverified events stays as it is: {}",
+            e.line()
+        ));
+        return Ok(0);
+    }
+    let list = ListedEvents::read(client, config).await?;
     let listed = |table: &StoredTable| list.rows(Recheck::Repairable, table);
     let scope = Scope {
         selection: Selection {
@@ -58,6 +62,6 @@ pub(crate) async fn unlist_present(config: &Config, table: Option<String>) -> Re
     let summary = compare(config, scope).await?;
     let client = &postgres::connect(&config.postgres).await?.client;
     let count = clear(&list, client, summary).await?;
-    unverified::recount(client, &stored.name).await?;
+    unverified::recount(client, slot).await?;
     Ok(count)
 }

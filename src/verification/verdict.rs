@@ -292,6 +292,7 @@ impl Verdict {
         verdicts
             .map(|verdict| verdict.describe())
             .flat_map(|(class, reason, _)| reason.into_iter().chain([class.name()]))
+            .chain(["not_streamed", "skipped"])
             .collect()
     }
 }

@@ -174,7 +174,13 @@ impl ParkedRetry<'_> {
             // that of a newer worker.
             self.store.delete(&events[..delivered]).await?;
             if let events @ 1.. = publisher.expired() - before.count(Hazard::ExpiredTimestamp) {
-                expired::add_streamed(self.store.client, self.store.slot, events).await?;
+                expired::add(
+                    self.store.client,
+                    self.store.slot,
+                    expired::Counter::Worker,
+                    events,
+                )
+                .await?;
             }
             self.status
                 .lock()

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# record-rows.sh COMMIT [PROGRAM]: records COMMIT/audit.jsonl and COMMIT/notes.jsonl from what that release's program stores.
+# record-rows.sh COMMIT [PROGRAM]: records COMMIT/audit.jsonl from what that release's program stores.
 # By default the program is built, which takes minutes.
 set -euo pipefail
 shopt -s inherit_errexit
@@ -7,10 +7,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 program=${2:-$(scripts/released.sh "$1")}
 
-# Together, these tests write every action and every kind of note.
+# Together, these tests write every action.
 tests=(
     a_change_must_be_accepted_and_earlier_records_are_still_found
-    a_role_without_access_to_the_notes_stores_its_offsets
     a_skip_names_one_event_and_can_be_undone
     a_slot_that_debezium_takes_back_is_detected
     an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover

@@ -2,6 +2,7 @@
 //! snapshot. `tests/compat/README.md` describes the files.
 
 mod baseline;
+mod conversion;
 mod live;
 mod observations;
 mod parked;

@@ -1,7 +1,6 @@
 //! `prune` deletes only rows whose events are proven to be in Kafka.
 
 mod histories;
-mod landmarks;
 mod rule;
 
 use std::collections::BTreeSet;
@@ -9,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::cost::{beside_a_writer, measured};
+use crate::support::findings::{grant_for, grant_passes};
 use crate::support::pruning::{
     EAGER, calm, eager, partitioned, prune, prune_leaving_unproven, refused, stored,
     watermark_after, watermark_passed,
@@ -106,14 +106,14 @@ fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
     // The clock was a day behind for the last watermark. It follows a recent one, so it counts as
     // recent too.
     env.sql(
-        "UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '1 day'
+        "UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at - interval '1 day'
          WHERE lsn = (SELECT max(lsn) FROM outbox_tailer.watermark)",
     );
     keeps(&mut env, "1h");
     // Watermarks recorded while the clock was a year ahead are ignored.
-    env.sql("UPDATE outbox_tailer.watermark SET taken_at = now() + interval '1 year'");
+    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = now() + interval '1 year'");
     keeps(&mut env, "0s");
-    env.sql("UPDATE outbox_tailer.watermark SET taken_at = now() - interval '2 hours'");
+    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = now() - interval '2 hours'");
     keeps(&mut env, "3h");
     let output = env.run(&["prune", "--retention", "1h"]);
     assert!(
@@ -541,23 +541,16 @@ fn the_least_privileges_are_enough() {
     env.sql(&format!(
         "REVOKE ALL ON outbox_tailer.watermark FROM {name}"
     ));
-    let mut worker = env.start_streaming();
-    env.insert(1, 5);
-    env.wait_delivered();
-    worker.wait_for_log("`outbox-tailer prune` will find nothing to delete");
-    worker.stop();
-    env.sql(&format!(
-        "GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}"
-    ));
-    let mut worker = env.start_streaming();
+    let grant =
+        format!(r#"GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.watermark TO "{name}";"#);
+    env.assert_usage_error(&["run"], &[&grant]);
+    env.sql(&grant);
+    let mut worker = env.start_and_deliver(5);
     watermark_passed(&mut env);
     let denied = env.run(&["prune", "--retention", "0s"]);
     assert_eq!(denied.code, Some(2), "{}", denied.stderr);
-    env.sql(&format!(
-        "GRANT SELECT, DELETE ON outbox_event TO {name}; GRANT SELECT ON outbox_tailer.not_streamed TO {name};
-         GRANT INSERT ON outbox_tailer.audit TO {name}; GRANT INSERT, UPDATE ON outbox_tailer.verification TO {name};
-         GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.unverified TO {name}"
-    ));
+    grant_for(&env, "prune");
+    grant_passes(&mut env);
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
     worker.stop();

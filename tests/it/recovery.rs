@@ -745,7 +745,7 @@ fn events_delivered_during_a_long_transaction_are_not_republished() {
     let mut old = env.connect();
     old.batch_execute("BEGIN; SELECT pg_current_xact_id()")
         .unwrap();
-    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '11 hours'");
+    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at - interval '11 hours'");
     let beside =
         "SELECT count(*) FROM outbox_tailer.watermark WHERE taken_at > now() - interval '1 hour'";
     eventually("a watermark is taken during the transaction", || {

@@ -585,20 +585,6 @@ fn secrets_are_mounted_only_where_they_are_read() {
 }
 
 #[test]
-fn the_worker_is_granted_what_the_manual_says() {
-    let grants = |text: &str| -> BTreeSet<String> {
-        text.lines()
-            .filter(|line| line.starts_with("GRANT "))
-            .map(str::to_owned)
-            .collect()
-    };
-    let given = grants(&read("docker/roles.sql"));
-    let manual = section_text("docs/setup.md", "### Worker privileges");
-    assert_eq!(given, grants(manual.split("```").nth(1).unwrap()));
-    assert!(!given.is_empty());
-}
-
-#[test]
 fn the_worker_has_time_to_stop() {
     let worker = &Compose::read().services["worker"];
     let grace = worker

@@ -7,13 +7,15 @@ use crate::config::accept::{Acceptable, Accepted};
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::migration::differences;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
+use crate::postgres::Query as _;
 use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, slot::database};
 use crate::predecessor::{self, PublishedTable};
 use crate::republish::existing_rows::faulty_table;
+use crate::setup::locks::lock_out_writers;
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::{existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions};
 use crate::state::context::{Context, Lock};
@@ -57,7 +59,11 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     }
     require_replication(config).await?;
     require_worker_role(&ctx, args).await?;
-    if migrations::upgrade(&ctx).await?.is_break() {
+    let check = async || check_before_upgrade(&ctx, args, &left_out).await;
+    if Box::pin(migrations::upgrade(&ctx, &args.also_upgrade, check))
+        .await?
+        .is_break()
+    {
         return print_json(&ctx, args, &SetupOutcome::default(), None).await;
     }
     if awaits_takeover(&ctx, args).await? {
@@ -125,6 +131,37 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     }
     print_json(&ctx, args, &outcome, grants).await?;
     existing_rows::fail_with_all(outcome.left_out)
+}
+
+/// Fails wherever the later steps would refuse an existing stream, so that its worker keeps running.
+async fn check_before_upgrade(
+    ctx: &Context<'_>,
+    args: &InitOptions,
+    left_out: &[Error],
+) -> Result<()> {
+    let found = init::validate(ctx, args).await?;
+    if let Some(e) = left_out.iter().chain(found.changes.left_out()).next() {
+        return Err(Error::usage(e.diagnostic()));
+    }
+    if args.dry_run {
+        return Ok(());
+    }
+    if (found.changes.removes_any() || args.accept_kafka) && ctx.active_pid().await?.is_some() {
+        let slot = ctx.slot_name();
+        return Err(Error::usage(format!(
+            "cannot remove a table or a prefix, or apply --accept-kafka, while replication slot {slot} is in use"
+        ))
+        .with_hint("upgrade without that change first, or let the worker catch up and stop it"));
+    }
+    if !found.changes.is_empty() {
+        require_privileges(ctx.config, Purpose::Init).await?;
+        // Adding a table waits for its open writers.
+        lock_out_writers(ctx.client(), found.changes.added(), ctx.wait).await?;
+        ctx.client()
+            .script("unlock the outbox table", "ROLLBACK")
+            .await?;
+    }
+    kafka::prepare_witness(ctx, args.start_over).await.map(drop)
 }
 
 /// Returns whether a poller still delivers, so that the `init` of a deployment must create no stream.

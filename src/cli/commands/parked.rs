@@ -24,10 +24,9 @@ use crate::migration::bypass::warn_of_overtaken_keys;
 use crate::output::{Waiter, note, outln, print, seconds, visible};
 use crate::postgres::encoding::storable;
 use crate::postgres::{self, CouldNot, Query};
-use crate::state::audit;
 use crate::state::slot::position;
 use crate::state::undelivered::parked::{self, QuarantineEntry};
-use crate::state::undelivered::quarantine;
+use crate::state::undelivered::skips;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -53,9 +52,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         Some(None) => None,
         Some(Some(key)) => Some(unescape(client, slot, key).await?),
     };
-    if !quarantine::is_unused(client).await?
-        && parked::retry(client, slot, key.as_deref()).await? > 0
-    {
+    if parked::retry(client, slot, key.as_deref()).await? > 0 {
         warn_of_overtaken_keys(&*client, config, false).await;
         let is_meant = |event: &QuarantineEntry| {
             key.as_ref().is_none_or(|wanted| {
@@ -105,9 +102,6 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
             Step::with("to list the parked events, run", Command::tailer("parked")),
         )
     };
-    if quarantine::is_unused(client).await? {
-        return Err(not_parked());
-    }
     let stored_id = storable(client, event_id).await?;
     let row_id = parked::find(client, slot, &stored_id)
         .await?
@@ -191,7 +185,7 @@ async fn request_skips(
     }
     // Within the savepoint, the records would get a subtransaction's `xmin`, and seem to be copies.
     transaction.script(what, "RELEASE requested").await?;
-    audit::record_each(&transaction, slot, &details).await?;
+    skips::record(&transaction, slot, &details).await?;
     transaction.commit().await.could_not(what)
 }
 

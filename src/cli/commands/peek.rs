@@ -35,7 +35,6 @@ use crate::output::{Report, print, visible};
 use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::postgres::replication::{Protocol, ReplicationStream, StreamMessage};
 use crate::postgres::{catalog::slot::read_slot, encoding::Utf8Converter};
-use crate::state::audit;
 use crate::state::context::Context;
 use crate::state::rows::ownership::Ownership;
 use crate::state::slot::consistent_point::{self, print_warning};
@@ -43,7 +42,7 @@ use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::snapshot::StateSnapshot;
 use crate::state::slot::updates;
-use crate::state::undelivered::quarantine;
+use crate::state::undelivered::{quarantine, skips};
 
 /// After this long without a message, `peek` requests a keepalive from the server.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
@@ -104,7 +103,7 @@ async fn show_records(
     }
     let encoding = Utf8Converter::of(&config.postgres).await?;
     let options = RouterOptions {
-        skips: audit::skips(client, slot).await?,
+        skips: skips::read(client, slot).await?,
         check_text: encoding.is_some(),
         apply_on_poison: true,
     };

@@ -55,7 +55,6 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<u8> {
             rows: report.rows,
             partitions: report.partitions.clone(),
             unchecked: (!config.prune.verify).then(|| "prune.verify is false".to_owned()),
-            is_noted: report.is_noted,
             ..PruneDetail::default()
         };
         audit::record(&client.client, &config.postgres.slot, &detail).await?;

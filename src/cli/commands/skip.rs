@@ -5,12 +5,12 @@ use crate::config::Config;
 use crate::core::Step;
 use crate::core::quote;
 use crate::core::quote::Command;
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::output::{note, outln};
 use crate::postgres;
-use crate::state::audit;
-use crate::state::notes::BlockedEvent;
 use crate::state::slot::position;
+use crate::state::undelivered::blocked::BlockedEvent;
+use crate::state::undelivered::skips;
 
 /// Writes an audit record that lets the worker skip the event at which it has halted or is blocked.
 /// Returns a usage error for any other event.
@@ -33,13 +33,9 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
                 other.error().line()
             ));
         }
-        None => match BlockedEvent::read(client, slot, row.confirmed).await {
-            Ok(Some(blocked)) => (blocked.as_refusal(), "is blocked by"),
-            Ok(None) => return not_stopped("not halted and reports no blocked event"),
-            Err(e) if e.kind == ErrorKind::Usage => {
-                return not_stopped(&format!("not halted; {}", e.line()));
-            }
-            Err(e) => return Err(e),
+        None => match BlockedEvent::read(client, slot, row.confirmed).await? {
+            Some(blocked) => (blocked.as_refusal(), "is blocked by"),
+            None => return not_stopped("not halted and reports no blocked event"),
         },
     };
     let event = refusal.event();
@@ -55,7 +51,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
             "warning: nothing shows that event {id} is at fault; if Kafka, a topic or a schema is only unavailable, a healthy event stays unpublished and the next one is blocked instead"
         ));
     }
-    audit::record(client, slot, &refusal.skip_record(&args.reason)).await?;
+    skips::record(client, slot, &[refusal.skip_record(&args.reason)]).await?;
     outln!(
         "event {id} of {} (key {}) will be skipped; recorded in outbox_tailer.audit",
         quote::text(event.table.as_deref().unwrap_or("?")),

@@ -110,8 +110,6 @@ struct TrackedPartition {
 #[derive(Debug, Default)]
 pub(crate) struct UnstoredOffsets {
     pub ends: PartitionOffsets,
-    /// The offsets that the database is thought to have for the partitions in `ends`.
-    pub replaced: PartitionOffsets,
     /// The topics that have lost records, each with its number of losses so far.
     pub lost: BTreeMap<String, u64>,
 }
@@ -256,9 +254,6 @@ impl AcknowledgedOffsets {
                 _ => 0,
             });
             if !ends.is_empty() {
-                let mut replaced = topic.ends(|known| known.stored);
-                replaced.retain(|partition, _| ends.contains_key(partition));
-                unstored.replaced.insert(topic.name.clone(), replaced);
                 unstored.ends.insert(topic.name.clone(), ends);
             }
         }
@@ -336,7 +331,6 @@ mod tests {
         assert!(!offsets.is_urgent());
         offsets.acknowledged("a", 1, 0);
         assert!(offsets.is_urgent());
-        assert_eq!(offsets.unstored().replaced, ends(&[(0, 5)]));
     }
 
     #[test]

@@ -102,7 +102,7 @@ pub(super) async fn deliver(
                 break;
             };
             if let events @ 1.. = publisher.expired() - expired_before {
-                expired::add_drained(client, slot, events).await?;
+                expired::add(client, slot, expired::Counter::Cutover, events).await?;
             }
             progress.update(publisher.rows());
             detector.pending = detector.pending.saturating_sub(marked);

@@ -2,8 +2,8 @@
 
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
-use crate::state::audit;
 use crate::state::context::Context;
+use crate::state::rows::ownership;
 use crate::state::takeover::Unfinished;
 
 /// Records the go-ahead. Fails before the cutover is complete, because the pollers still write records.
@@ -16,7 +16,7 @@ pub(super) async fn give(ctx: &Context<'_>) -> Result<()> {
         }
         Some(Unfinished::Consumers) if ctx.dry_run => outln!("would let the worker stream"),
         Some(Unfinished::Consumers) => {
-            audit::record_consumers_caught_up(ctx.client(), ctx.slot_name()).await?;
+            ownership::record_consumers_caught_up(ctx.client(), ctx.slot_name()).await?;
             outln!("recorded that consumers have caught up; a waiting worker now streams");
         }
         Some(Unfinished::Setup) | None => outln!("nothing to do: no worker waits for consumers"),

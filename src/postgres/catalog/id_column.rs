@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::xid::Xid;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct IdColumn {
     pub table: u32,
     /// The column's name. For a member of a JSON column, a JSON array of that name and the member's paths.

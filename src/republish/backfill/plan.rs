@@ -115,11 +115,7 @@ async fn destinations(
         let StoredTable { topic, from, .. } = stored;
         if has_rows(client, stored, condition).await? {
             let release = if args.not_streamed {
-                Some(not_streamed::release_step(
-                    ctx.slot_name(),
-                    stored.oid,
-                    &stored.name,
-                ))
+                Some(not_streamed::release_step(&stored.name))
             } else {
                 let name = quote::text(&stored.name);
                 let leave = format!("leave the dead letters of {name} unpublished");

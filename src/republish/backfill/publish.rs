@@ -28,10 +28,10 @@ use crate::postgres::{CouldNot, Query, use_walsender_search_path};
 use crate::prune;
 use crate::republish::publisher::Publisher;
 use crate::signals::interruptible;
-use crate::state::audit::{self, BackfillCursor, BackfillRun, BackfillSelection};
+use crate::state::audit::{BackfillCursor, BackfillRun, BackfillSelection};
 use crate::state::context::Context;
 use crate::state::slot::position::PositionRow;
-use crate::state::undelivered::expired;
+use crate::state::undelivered::{expired, skips};
 
 /// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that
 /// is longer.
@@ -404,7 +404,7 @@ impl Backfill<'_> {
             table.from,
             ids.condition(self.ctx.client(), table).await?
         );
-        audit::undo_skips(self.ctx.client(), self.ctx.slot_name(), &table.name, &rows).await
+        skips::undo(self.ctx.client(), self.ctx.slot_name(), &table.name, &rows).await
     }
 
     fn report(&self, counts: &BackfillCounts) -> Result<()> {

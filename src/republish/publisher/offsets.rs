@@ -2,25 +2,19 @@
 //! a topic that loses a command's events keeps their rows: see [`crate::state::undelivered::lost_topics`].
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::config::Config;
 use crate::error::Result;
 use crate::kafka::Producer;
-use crate::output::note;
 use crate::postgres::{self, Query as _, SqlSession};
-use crate::state::undelivered::lost_topics::{self, NoteAccess, TopicNotes};
-
-/// Audit records are never deleted, so they are written less often than notes.
-const JOURNAL_INTERVAL: Duration = Duration::from_secs(60);
+use crate::state::undelivered::lost_topics::{self, TopicNotes};
 
 /// Publishing does not depend on the offsets, so a failure is logged once and retried later.
 #[derive(Default)]
 pub(super) struct OffsetKeeper {
     /// A connection of its own, because the caller's can be in a transaction.
     sql: Option<SqlSession>,
-    /// `None` until it is known.
-    access: Option<NoteAccess>,
     /// Whether the stored offsets were given to the producer's current client.
     is_loaded: bool,
     next_store: Option<Instant>,
@@ -64,7 +58,7 @@ impl OffsetKeeper {
     }
 
     async fn load(&mut self, config: &Config, producer: &Producer) -> Result<()> {
-        let (sql, _) = self.connect(config).await?;
+        let sql = self.connect(config).await?;
         let stored = TopicNotes::read(&sql.client, config, &config.postgres.slot).await?;
         producer.compare_offsets(&stored.marks).await;
         self.try_store(config, producer).await
@@ -81,18 +75,12 @@ impl OffsetKeeper {
             let tables = Vec::from_iter(config.outboxes().cloned());
             tracing::warn!(topic, "{}", lost_topics::describe(&tables, topic));
         }
-        match self.connect(config).await? {
-            (sql, NoteAccess::Write) => lost_topics::store(&sql.client, slot, &new).await?,
-            (sql, _) => {
-                lost_topics::store_in_audit(&sql.client, slot, &new).await?;
-                self.next_store = Some(Instant::now() + JOURNAL_INTERVAL);
-            }
-        }
+        lost_topics::store(&self.connect(config).await?.client, slot, &new).await?;
         offsets.stored(&new);
         Ok(())
     }
 
-    async fn connect(&mut self, config: &Config) -> Result<(&SqlSession, NoteAccess)> {
+    async fn connect(&mut self, config: &Config) -> Result<&SqlSession> {
         let sql = match self.sql.take().filter(|sql| !sql.client.is_closed()) {
             Some(sql) => sql,
             None => {
@@ -103,16 +91,7 @@ impl OffsetKeeper {
                 sql
             }
         };
-        let access = match self.access {
-            Some(access) => access,
-            None => NoteAccess::of(&sql.client).await?,
-        };
-        if self.access.replace(access).is_none() && access == NoteAccess::Denied {
-            note(
-                "this role may not read outbox_tailer.watermark, so the topics are not compared with the worker's offsets before publishing",
-            );
-        }
-        Ok((self.sql.insert(sql), access))
+        Ok(self.sql.insert(sql))
     }
 
     fn warn(&mut self, result: Result<()>) {

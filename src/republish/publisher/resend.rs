@@ -27,10 +27,7 @@ impl Publisher {
 
     fn begin_staging(&mut self) {
         self.resend.quarantined = Some(QuarantinedRows::default());
-        self.staging = Staging {
-            name: quarantine::recovery_staging_name(&self.config.postgres.slot),
-            sql: None,
-        };
+        self.staging = Staging::default();
     }
 
     /// Returns the parked events and dead letters among the acknowledged rows, which the caller has
@@ -169,11 +166,19 @@ impl Publisher {
 }
 
 /// Holds quarantined events in the database, where they stay invisible until [`Staging::commit`].
-#[derive(Default)]
 pub(super) struct Staging {
-    /// The name under which the events are staged. It contains the time, so it is computed once.
-    name: String,
+    /// The time that tells these events from those of another run.
+    began: SystemTime,
     sql: Option<SqlSession>,
+}
+
+impl Default for Staging {
+    fn default() -> Self {
+        Staging {
+            began: SystemTime::now(),
+            sql: None,
+        }
+    }
 }
 
 impl Staging {
@@ -182,12 +187,16 @@ impl Staging {
             Some(sql) => sql,
             None => postgres::connect(&config.postgres).await?,
         };
-        quarantine::insert(&self.sql.insert(sql).client, &self.name, events).await
+        let (slot, by) = (
+            &config.postgres.slot,
+            quarantine::StagedBy::Recovery(self.began),
+        );
+        quarantine::stage(&self.sql.insert(sql).client, slot, by, events).await
     }
 
     /// Assigns the staged events to the slot. Fails unless there are as many as `expected`.
     async fn commit(&self, transaction: &Transaction<'_>, slot: &str, expected: u64) -> Result<()> {
-        if quarantine::adopt(transaction, &self.name, slot).await? != expected {
+        if quarantine::adopt(transaction, slot, self.began).await? != expected {
             let message =
                 "quarantined events were deleted from outbox_tailer.set_aside during the recovery";
             return Err(Error::transient(message).because("another session removed the copies, but the rows are still in the outbox table").with_hint("run this command again"));

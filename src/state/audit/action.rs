@@ -43,7 +43,6 @@ pub(crate) enum AuditAction {
     ReleaseUnverified,
     ReleaseNotStreamed,
     Backfill,
-    Offsets,
     PublishExisting,
 }
 
@@ -67,9 +66,7 @@ impl AuditAction {
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => {
-                false
-            }
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -81,7 +78,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
             | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover
             | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | Offsets | PublishExisting => false,
+            | Backfill | PublishExisting => false,
         }
     }
 
@@ -93,7 +90,7 @@ impl AuditAction {
             | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | CutoverForGood
             | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
             | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | Offsets | PublishExisting => false,
+            | PublishExisting => false,
         }
     }
 
@@ -105,7 +102,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | Offsets | PublishExisting => false,
+            | Backfill | PublishExisting => false,
         }
     }
 
@@ -117,7 +114,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
             | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover
             | RecoverStart | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified
-            | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => false,
+            | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -129,9 +126,7 @@ impl AuditAction {
             InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | Cutover
             | CutoverForGood | Handback | Skip | RecoverStart | Fork | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => {
-                false
-            }
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -143,7 +138,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | Offsets | PublishExisting => false,
+            | Backfill | PublishExisting => false,
         }
     }
 
@@ -155,7 +150,7 @@ impl AuditAction {
             StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
             | AcceptGap | Seal | Unseal | Handover | Drop | ReleaseUnverified
-            | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => false,
+            | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -167,7 +162,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
             | Cutover | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork
             | Seal | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | Offsets | PublishExisting => false,
+            | PublishExisting => false,
         }
     }
 
@@ -179,7 +174,7 @@ impl AuditAction {
             | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Seal
             | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | Offsets | PublishExisting => false,
+            | Backfill | PublishExisting => false,
         }
     }
 
@@ -191,7 +186,7 @@ impl AuditAction {
             | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | Offsets | PublishExisting => false,
+            | Backfill | PublishExisting => false,
         }
     }
 
@@ -202,7 +197,7 @@ impl AuditAction {
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
             | Partitioner | Sender | Destinations | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
-            | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets
+            | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
             | PublishExisting => false,
         }
     }
@@ -215,7 +210,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
             | AdoptSlot | Cutover | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart
             | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | Offsets | PublishExisting => false,
+            | Backfill | PublishExisting => false,
         }
     }
 
@@ -227,7 +222,7 @@ impl AuditAction {
             | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Handback | Skip | RecoverStart | Fork | Unseal
             | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | Offsets | PublishExisting => false,
+            | PublishExisting => false,
         }
     }
 }

@@ -82,6 +82,24 @@ mod tests {
         records.map(|mut record| record["detail"].take()).collect()
     }
 
+    /// Returns the keys that the upgrade to schema version 5 moves out of the details of an action.
+    fn moved_to_columns(action: &str) -> &'static [&'static str] {
+        match action {
+            "backfill" => &[
+                "table",
+                "key",
+                "keyless",
+                "boundary",
+                "destination",
+                "published",
+                "expired_events",
+                "done",
+            ],
+            "destinations" | "seal" => &["xid", "table"],
+            _ => &[],
+        }
+    }
+
     /// Asserts that `written` has every key and value of `stored`, at any depth.
     fn assert_keeps(written: &Value, stored: &Value, path: &str) {
         let Value::Object(stored) = stored else {
@@ -99,7 +117,10 @@ mod tests {
         let name = D::ACTION.name();
         let details = recorded(|action| action == name);
         assert!(!details.is_empty(), "the fixture lacks {name}");
-        for stored in details {
+        for mut stored in details {
+            for key in moved_to_columns(name) {
+                stored.as_object_mut().unwrap().remove(*key);
+            }
             let mut later = stored.clone();
             later["added_later"] = json!([1]);
             assert_keeps(&json!(D::deserialize(&later).unwrap()), &stored, name);
@@ -134,7 +155,6 @@ mod tests {
             check::<HandoverDetail>(),
             check::<InitDetail>(),
             check::<InitDoneDetail>(),
-            check::<OffsetsDetail>(),
             check::<PartitionerDetail>(),
             check::<PruneDetail>(),
             check::<PublishExistingDetail>(),
@@ -149,10 +169,11 @@ mod tests {
             check::<StartOverDetail>(),
             check::<UnsealDetail>(),
         ]);
-        assert_eq!(checked.len(), 31);
-        // Nothing has ever read a record of `stop-verifying`.
+        assert_eq!(checked.len(), 30);
+        // The upgrade converts those of `offsets`. Nothing has ever read a record of `stop-verifying`.
         assert_eq!(
-            recorded(|action| !checked.contains(action) && action != "stop-verifying"),
+            recorded(|action| !checked.contains(action)
+                && !["offsets", "stop-verifying"].contains(&action)),
             [Value::Null; 0]
         );
     }
@@ -167,10 +188,11 @@ mod tests {
 
     /// A skip keeps unknown keys, so a renamed field would pass the test above.
     #[test]
-    fn a_skip_has_a_field_for_each_key_but_the_size() {
+    fn a_skip_has_a_field_for_each_key_that_its_row_needs() {
         for stored in recorded(|action| action == "skip") {
             let other = SkipDetail::from_stored(stored).other;
-            assert!(other.keys().all(|key| key == "bytes"), "{other:?}");
+            let is_known = |key: &String| key == "bytes" || key == "undone";
+            assert!(other.keys().all(is_known), "{other:?}");
         }
     }
 

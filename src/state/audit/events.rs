@@ -4,12 +4,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::detail::detail_of;
-use crate::kafka::reading::offsets::checks::Destination;
 use crate::postgres::apply;
 
 #[apply(detail_of)]
 /// Written for one event by `skip`, `parked --give-up` or `recover --skip`. A split copies it to
-/// the new slot.
+/// the new slot. Write it with [`crate::state::undelivered::skips::record`].
 #[action(Skip)]
 pub(crate) struct SkipDetail {
     pub event_id: String,
@@ -23,9 +22,6 @@ pub(crate) struct SkipDetail {
     pub why: Option<String>,
     /// The operator's reason, or [`Self::BY_RECOVER`].
     pub reason: String,
-    /// When `backfill --include-skipped` published the event. Queries test whether the key exists.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub undone: Option<String>,
     /// The other facts that the worker has stored about the event, such as its size.
     #[serde(flatten)]
     pub other: Map<String, Value>,
@@ -37,23 +33,12 @@ impl SkipDetail {
 }
 
 #[apply(detail_of)]
-/// Written by `backfill` when it starts. It later merges its progress into the same record, so a
-/// field that is `None` is not written.
+/// Written by `backfill` when it starts. [`super::BackfillRun`] has its progress.
 #[action(Backfill)]
 pub(crate) struct BackfillDetail {
     /// The `topic` setting of each table. Earlier releases did not record them.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub routes: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub selection: Option<BackfillSelection>,
-    #[serde(flatten)]
-    pub progress: Option<BackfillProgress>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub published: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub expired_events: Option<u64>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub done: bool,
 }
 
 /// The arguments that select a backfill's events.
@@ -81,21 +66,9 @@ pub(crate) struct BackfillSelection {
     pub include_dead_letters: bool,
 }
 
-/// Where a backfill resumes: see [`super::BackfillRun`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct BackfillProgress {
-    pub table: Option<String>,
-    /// The next key, or the next id if `keyless` is set.
-    pub key: Option<String>,
-    pub keyless: bool,
-    pub boundary: Option<String>,
-    pub destination: Destination,
-}
-
 #[apply(detail_of)]
 /// Written by the command `prune` if it has deleted rows. The worker's own
-/// pruning keeps a note instead.
+/// pruning writes none.
 #[action(Prune)]
 pub(crate) struct PruneDetail {
     /// The time before which all deleted rows were committed.
@@ -109,9 +82,6 @@ pub(crate) struct PruneDetail {
     pub without_record: Option<u64>,
     /// Why the rows were deleted without proof.
     pub unchecked: Option<String>,
-    /// Whether the command has also [recorded the rows](crate::state::rows::deletes) before it deleted them.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_noted: bool,
 }
 
 #[apply(detail_of)]
@@ -138,8 +108,7 @@ pub(crate) struct ReleaseSelection {
 }
 
 #[apply(detail_of)]
-/// Written by an operator, with the statement of
-/// [`crate::state::undelivered::not_streamed::release_step`].
+/// Written by `unverified --release --verdict not_streamed`, in addition to its other record.
 #[action(ReleaseNotStreamed)]
 pub(crate) struct ReleaseNotStreamedDetail {
     /// The growth of `outbox_tailer.not_streamed`, which is negative.

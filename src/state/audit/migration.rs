@@ -65,13 +65,7 @@ pub(crate) struct CutoverDetail {
     pub flag: Option<String>,
     /// Whether the pollers' partitioner assigns keys to different partitions than the worker's.
     pub keys_move: bool,
-    /// `cutover --consumers-caught-up` adds this later.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub consumers_caught_up: bool,
     pub counted_deletes: Option<DeleteBaseline>,
-    /// `cutover --drain` adds this later.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub expired_events: Option<u64>,
 }
 
 /// The deletes that PostgreSQL had counted at a cutover: see [`crate::state::rows::deletes`].
@@ -100,10 +94,6 @@ pub(crate) struct HandbackDetail {
 /// Written twice by `handover --seal`: to stop the worker, and when everything is delivered.
 #[action(Seal)]
 pub(crate) struct SealDetail {
-    /// The record's own transaction, with 64 bits.
-    pub xid: String,
-    /// The OID of the audit table. A logical copy changes both.
-    pub table: u32,
     /// A checksum of each table's rows, by table name. The first record has none.
     pub held: Option<BTreeMap<String, String>>,
 }

@@ -1,13 +1,10 @@
 //! The details of the actions that concern a gap in the stream, or a topic that has lost records.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::detail::detail_of;
 use crate::core::fork::Fork;
-use crate::kafka::reading::offsets::PartitionOffsets;
 use crate::postgres::apply;
 
 #[apply(detail_of)]
@@ -96,17 +93,4 @@ pub(crate) struct ForkDiscovery {
 #[action(AcceptLostTopic)]
 pub(crate) struct AcceptLostTopicDetail {
     pub topic: String,
-}
-
-#[apply(detail_of)]
-/// Written under the name `<slot>/offsets` by a command whose role may not write notes. It has
-/// changes to the stored state of topics, which apply in the order of the fields.
-#[action(Offsets)]
-pub(crate) struct OffsetsDetail {
-    /// The topics whose offsets no longer apply.
-    pub reset: BTreeSet<String>,
-    /// The topics whose loss no longer applies.
-    pub accepted: BTreeSet<String>,
-    pub lost: BTreeSet<String>,
-    pub ends: PartitionOffsets,
 }

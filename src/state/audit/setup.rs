@@ -1,7 +1,7 @@
 //! The details of the actions that create, change and remove a slot's setup.
 //!
 //! Wherever a detail has `rows_not_streamed`, that is the growth of `outbox_tailer.not_streamed`.
-//! Their sum is the count for a role that may not read that table. `expired_events` are summed too.
+//! Their sum estimates a number of entries that is too large to count. `expired_events` are summed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,10 +120,6 @@ pub(crate) struct SenderDetail {
 #[action(Destinations)]
 #[derive(Clone, PartialEq)]
 pub(crate) struct Destinations {
-    /// The record's own transaction, which shows whether it was copied from another server. The
-    /// statement that inserts the record sets it, and [`Self::read`] clears it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub xid: Option<String>,
     /// The accepted route, by entry.
     pub routes: BTreeMap<String, String>,
     /// The last change, by entry.

@@ -1,17 +1,15 @@
-//! Notes the 64-bit ids of the transactions that wrote the catalog rows of the outbox tables, and the
-//! primary keys of the worker's own tables. Catalog rows have no time.
+//! Table `outbox_tailer.catalog_writer`: the 64-bit ids of the transactions that wrote the catalog rows of the
+//! outbox tables, and the primary key of the position table.
 //!
-//! A note is `<32 bits>/<64 bits>/<its own writer>`, and lasts while one of those rows has that `xmin`.
-//! In a logical copy, the note has another `xmin` than it says, and does not count.
-//! There can be thousands of partitions, so only their [`rewriters_sql`] are noted.
+//! An id stays while one of those rows has its bits as its `xmin`. There can be thousands of partitions, so only
+//! their [`rewriters_sql`] are stored.
 
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::xid::{FullXid, full_xid};
-use crate::state::notes::NoteKind;
+use crate::postgres::xid::{CYCLE, FullXid, full_xid};
+use crate::state::dating::is_copy;
 
-/// The condition that a note is not a copy.
-const IS_OWN: &str = "split_part(slot, '/', 5) = xmin::text";
+pub(super) const READ: &str = "read the age of the catalog rows";
 
 /// Returns a query for the transactions `xid` that can have rewritten some relations. `relations` is a
 /// query for their OIDs.
@@ -32,11 +30,11 @@ const TREE_SQL: &str = "
 WITH RECURSIVE tree (oid) AS (SELECT oid FROM tables UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid)
 SELECT oid FROM tree";
 
-/// A query for the OIDs of the tables of slot `$2`.
+/// A query for the OIDs of the tables of slot `$1`.
 const TABLES_SQL: &str = "
-SELECT (t.value->>'oid')::oid FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t WHERE p.slot = $2";
+SELECT (t.value->>'oid')::oid FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t WHERE p.slot = $1";
 
-/// A query for the `xmin` of the catalog rows of the `tables` themselves, and of the primary keys.
+/// A query for the `xmin` of the catalog rows of the `tables` themselves, and of the primary key.
 const WRITERS_SQL: &str = "
 SELECT writer.xmin::text
 FROM tables t, LATERAL (
@@ -48,38 +46,34 @@ FROM tables t, LATERAL (
   UNION ALL SELECT xmin FROM pg_publication_rel WHERE prrelid = c.oid) writer
 UNION
 SELECT xmin::text FROM pg_constraint
-WHERE contype = 'p' AND conrelid IN ('outbox_tailer.position'::regclass, 'outbox_tailer.watermark'::regclass)";
+WHERE contype = 'p' AND conrelid = 'outbox_tailer.position'::regclass";
 
-/// Adds the notes that are missing, and deletes those that are copies or no longer needed. It must
-/// run at least once in 2^32 transactions.
-pub(crate) async fn note(client: &impl Query, slot: &str) -> Result<()> {
+/// Adds the ids that are missing, and deletes those that are copies or no longer needed. It must run at
+/// least once in 2^32 transactions.
+pub(crate) async fn record(client: &impl Query, slot: &str) -> Result<()> {
+    // The count makes the DELETE run before the INSERT, which can have the id of a deleted copy.
     let sql = format!(
         "WITH tables (oid) AS ({TABLES_SQL}),
-         writers (xid) AS ({WRITERS_SQL} UNION SELECT xid::text FROM ({rewriters}) rewriters),
+         writers (bits) AS (SELECT xid::bigint FROM ({WRITERS_SQL} UNION SELECT xid::text FROM ({rewriters}) rewriters) found (xid)),
          kept AS (
-           SELECT slot, split_part(slot, '/', 3) AS xid FROM outbox_tailer.watermark
-           WHERE starts_with(slot, $1) AND {IS_OWN} AND split_part(slot, '/', 3) IN (SELECT xid FROM writers)),
-         deleted AS (
-           DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND slot NOT IN (SELECT slot FROM kept))
-         INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
-         SELECT $1 || concat_ws('/', xid, {}, pg_current_xact_id()::xid), '0/0', '1:1:', 'epoch'
-         FROM writers WHERE xid NOT IN (SELECT xid FROM kept) ON CONFLICT DO NOTHING",
-        full_xid("xid"),
-        rewriters = rewriters_sql(TREE_SQL)
+           SELECT xid FROM outbox_tailer.catalog_writer c WHERE slot = $1 AND NOT {is_copy} AND xid % {CYCLE} IN (TABLE writers)),
+         deleted AS (DELETE FROM outbox_tailer.catalog_writer WHERE slot = $1 AND xid NOT IN (TABLE kept) RETURNING 1)
+         INSERT INTO outbox_tailer.catalog_writer (slot, xid)
+         SELECT $1, {widened} FROM writers WHERE bits NOT IN (SELECT xid % {CYCLE} FROM kept) AND (SELECT count(*) FROM deleted) >= 0
+         ON CONFLICT DO NOTHING",
+        rewriters = rewriters_sql(TREE_SQL),
+        is_copy = is_copy("c"),
+        widened = full_xid("bits"),
     );
-    let kind = NoteKind::Catalog;
-    client
-        .write(&kind.what("record"), &sql, &[&kind.prefix(slot), &slot])
-        .await
+    let what = "record the age of the catalog rows";
+    client.write(what, &sql, &[&slot]).await
 }
 
-/// Returns the noted transactions.
-pub(super) async fn read(client: &impl Query, slot: &str) -> Result<Vec<FullXid>> {
+/// Returns the transactions that the workers of all slots have stored.
+pub(super) async fn read(client: &impl Query) -> Result<Vec<FullXid>> {
     let sql = format!(
-        "SELECT split_part(slot, '/', 4)::bigint FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND {IS_OWN}"
+        "SELECT xid FROM outbox_tailer.catalog_writer c WHERE NOT {}",
+        is_copy("c")
     );
-    let kind = NoteKind::Catalog;
-    client
-        .rows(&kind.what("read"), &sql, &[&kind.prefix(slot)])
-        .await
+    client.rows(READ, &sql, &[]).await
 }

@@ -38,11 +38,7 @@ impl SlotState {
     /// Returns the name and the position row of every other slot that streams one of this slot's tables.
     pub(crate) async fn others(&self, client: &Client) -> Result<Vec<(String, PositionRow)>> {
         let mut others = Vec::new();
-        let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
-        for name in client
-            .rows::<String>("read the position rows", sql, &[&self.slot])
-            .await?
-        {
+        for name in position::other_slots(client, &self.slot).await? {
             let row = position::read(client, &name).await?;
             let row = row.filter(|row| row.descriptor.shares_table(&self.row.descriptor));
             others.extend(row.map(|row| (name, row)));

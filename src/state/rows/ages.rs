@@ -4,28 +4,26 @@
 //! that the same transaction has inserted. Only the stream distinguishes the two. And a row that was
 //! committed while no worker ran has a record that is younger than the row.
 //!
-//! Workers keep both in one [note](crate::state::notes). Without it, a lost record could be mistaken for
+//! Workers keep both in table `outbox_tailer.row_ages`. Without it, a lost record could be mistaken for
 //! one that has expired.
 
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde::Deserialize;
+use tokio_postgres::types::Json;
 
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::time::now_ms;
 use crate::postgres::xid::{FullXid, Xid};
-use crate::state::notes::NoteKind;
 use crate::state::slot::position::PositionRow;
 
-const NAME: &str = "rows";
-/// A note must fit into an index entry.
+/// The limits keep the row small, because a worker rewrites it often.
 const UPDATES_MAX: usize = 48;
 const STARTS_MAX: usize = 8;
 
 /// The default knows nothing about any row.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub(crate) struct RowAges {
-    /// The epoch of the worker that has written the note. After any other, the stream can have a gap.
+    /// The epoch of the worker that has written the row. After any other, the stream can have a gap.
     epoch: i64,
     /// The transaction from which on workers have seen every UPDATE that the publication included.
     since: Option<FullXid>,
@@ -38,16 +36,42 @@ pub(crate) struct RowAges {
 }
 
 impl RowAges {
-    /// Reads the note, which counts only if `row` is as its writer has left it.
+    /// Reads the slot's ages, which count only if `row` is as their writer has left it.
     pub(crate) async fn read(client: &impl Query, slot: &str, row: &PositionRow) -> Result<Self> {
-        let notes = NoteKind::Ages.read(client, slot).await?;
-        let noted = (notes.get(NAME)).and_then(|note| serde_json::from_str::<Self>(note).ok());
-        Ok(noted.filter(|it| it.epoch == row.epoch).unwrap_or_default())
+        let sql = "SELECT jsonb_build_object('epoch', epoch, 'since', since_xid,
+                     'updates', ARRAY(SELECT jsonb_build_array(lower(xids), upper(xids)) FROM unnest(updaters) xids),
+                     'starts', ARRAY(SELECT jsonb_build_array(xid, (extract(epoch FROM at) * 1000)::bigint) FROM unnest(session_xids, session_times) s (xid, at)))
+                   FROM outbox_tailer.row_ages WHERE slot = $1 AND epoch = $2";
+        let what = "read the transactions that have updated older rows";
+        let found = client.optional(what, sql, &[&slot, &row.epoch]).await?;
+        Ok(found.map(|Json(ages)| ages).unwrap_or_default())
     }
 
     pub(crate) async fn store(&self, client: &impl Query, slot: &str) -> Result<()> {
-        NoteKind::Ages
-            .write(client, slot, [(NAME, json!(self))])
+        let sql = "INSERT INTO outbox_tailer.row_ages
+                   SELECT $1, $2, $3, coalesce(range_agg(int8range(first, greatest(first, last))), '{}'),
+                          $6, ARRAY(SELECT timestamptz 'epoch' + unnest($7::bigint[]) * interval '1 millisecond')
+                   FROM unnest($4::bigint[], $5::bigint[]) updates (first, last)
+                   ON CONFLICT (slot) DO UPDATE SET (epoch, since_xid, updaters, session_xids, session_times) =
+                     (excluded.epoch, excluded.since_xid, excluded.updaters, excluded.session_xids, excluded.session_times)";
+        let (firsts, ends): (Vec<i64>, Vec<i64>) = self
+            .updates
+            .iter()
+            .map(|[first, end]| (first.0, end.0))
+            .collect();
+        let (xids, times): (Vec<i64>, Vec<i64>) = self
+            .starts
+            .iter()
+            .map(|(xid, at_ms)| (xid.0, *at_ms))
+            .collect();
+        let since = self.since.map(|xid| xid.0);
+        let what = "record the transactions that have updated older rows";
+        client
+            .write(
+                what,
+                sql,
+                &[&slot, &self.epoch, &since, &firsts, &ends, &xids, &times],
+            )
             .await
     }
 
@@ -151,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_note_stays_small_and_forgets_no_update() {
+    fn the_row_stays_small_and_forgets_no_update() {
         let mut ages = RowAges::default();
         let xids = (0..1000).map(|n| FullXid((1 << 40) + 10 * n));
         for xid in xids.clone() {
@@ -159,14 +183,17 @@ mod tests {
             ages.open_range(xid);
             ages.close_range(xid + 1);
         }
-        assert!(json!(ages).to_string().len() < 2000);
+        assert_eq!(
+            (ages.updates.len(), ages.starts.len()),
+            (UPDATES_MAX, STARTS_MAX)
+        );
         assert!(xids.into_iter().all(|xid| ages.may_be_update(xid)));
     }
 
     #[test]
     fn a_row_is_published_after_the_start_that_first_finds_it() {
-        let note = r#"{"epoch":2,"since":10,"updates":[],"starts":[[10,1000],[20,5000]]}"#;
-        let ages: RowAges = serde_json::from_str(note).unwrap();
+        let stored = r#"{"epoch":2,"since":10,"updates":[],"starts":[[10,1000],[20,5000]]}"#;
+        let ages: RowAges = serde_json::from_str(stored).unwrap();
         let times = [9, 19, 20].map(|xid| ages.published_after_ms(FullXid(xid)));
         assert_eq!(times, [None, Some(1000), Some(5000)]);
     }

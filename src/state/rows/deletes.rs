@@ -10,8 +10,7 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio_postgres::types::Json;
 
 use super::ownership::{Ownership, OwnershipPhase};
@@ -19,9 +18,9 @@ use crate::config::{Config, qualified};
 use crate::core::plural::counted;
 use crate::core::{Lsn, quote};
 use crate::error::Result;
-use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{CutoverDetail, DeleteBaseline, PruneDetail, with_keys};
-use crate::state::notes::NoteKind;
+use crate::postgres::{Query, apply, from_row, query::Params};
+use crate::state::audit::{CutoverDetail, DeleteBaseline, with_keys};
+use crate::state::schema;
 
 const READ: &str = "read the statistics of the outbox tables";
 
@@ -35,17 +34,15 @@ const PERIOD_SQL: &str =
     "(SELECT concat(extract(epoch FROM a.stats_reset), '/', extract(epoch FROM d.stats_reset))
   FROM pg_stat_archiver a, pg_stat_database d WHERE d.datname = current_database())";
 
-/// The name of the count that the setup of a stream stores. The others have the names of their watermarks.
-pub(super) const FIRST_COUNT: &str = "start";
-
 /// A query for the OIDs of the tables of slot `$1`.
 pub(super) const RECORDED_TABLES_SQL: &str = "SELECT (value->>'oid')::oid FROM outbox_tailer.position, jsonb_each(descriptor->'tables') WHERE slot = $1 AND value ? 'oid'";
 
 /// The deletes from all tables of a slot, at one time.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[apply(from_row)]
+#[derive(Debug, Clone)]
 pub(crate) struct DeleteCount {
     /// The end of the WAL after the count. Each deleted row was committed before it.
-    lsn: u64,
+    lsn: Lsn,
     /// Only counts with the same value can be compared. It identifies the tables and the [`PERIOD_SQL`].
     period: String,
     /// The server's count, less the rows that pruning has recorded. A DELETE that fails makes it too low.
@@ -56,24 +53,15 @@ pub(crate) struct DeleteCount {
 
 /// Returns a query for the [`DeleteCount`] of the `tables`, which are a query for OIDs. It locks none of them.
 pub(super) fn count_sql(tables: &str) -> String {
-    // Each note is looked up by its whole name, because a scan would visit the table's dead rows. A command
-    // whose role may not write notes has only its audit record.
-    with_keys!(PruneDetail { rows, is_noted } =>
+    format!(
         "WITH RECURSIVE root (oid) AS ({tables}),
          tree (oid) AS (SELECT oid FROM root UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid),
-         pruned (rows, at) AS (
-           SELECT note.* FROM outbox_tailer.position p, tree, LATERAL (
-             SELECT (lsn - '0/0')::bigint, taken_at FROM outbox_tailer.watermark
-             WHERE slot = p.slot || '/{kind}/' || tree.oid || '/' ORDER BY lsn DESC LIMIT 1) note
-           UNION ALL SELECT (detail->>'{rows}')::bigint, at FROM outbox_tailer.audit
-           WHERE action = 'prune' AND detail->'{is_noted}' IS DISTINCT FROM 'true')
-         SELECT jsonb_build_object(
-                  'period', {PERIOD_SQL} || ' ' || (SELECT md5(concat(array_agg(oid ORDER BY oid))) FROM root),
-                  'unexplained', coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0) - (SELECT coalesce(sum(rows), 0) FROM pruned),
-                  'is_settled', NOT EXISTS (SELECT FROM pruned WHERE at > now() - interval '1 minute'),
-                  'lsn', pg_current_wal_insert_lsn() - '0/0') AS count
-         FROM tree",
-        kind = NoteKind::Pruned
+         pruned AS (SELECT * FROM outbox_tailer.pruned_rows WHERE table_oid IN (TABLE tree))
+         SELECT {PERIOD_SQL} || ' ' || (SELECT md5(concat(array_agg(oid ORDER BY oid))) FROM root) AS period,
+                (coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0) - (SELECT coalesce(sum(rows), 0) FROM pruned))::bigint AS unexplained,
+                NOT EXISTS (SELECT FROM pruned WHERE last_batch_at > now() - interval '1 minute') AS is_settled,
+                pg_current_wal_insert_lsn() AS lsn
+         FROM tree"
     )
 }
 
@@ -84,37 +72,34 @@ impl DeleteCount {
             "SELECT oid FROM unnest($1::text[]) name, LATERAL (SELECT to_regclass(name)::oid) t (oid) WHERE oid IS NOT NULL",
         );
         let names = Vec::from_iter(config.tables.iter().map(qualified));
-        let Json(count) = client.one(READ, &sql, &[&names]).await?;
-        Ok(count)
+        client.one(READ, &sql, &[&names]).await
     }
 
-    /// Stores the count with which a stream begins, so that earlier deletes stop no recovery. Call it
-    /// outside a transaction. A role that may not write notes leaves that to the first watermark.
+    /// Stores the count with which a stream begins, so that earlier deletes stop no recovery.
     pub(crate) async fn store_first(&self, client: &impl Query, slot: &str) -> Result<()> {
-        match NoteKind::Deletes
-            .write(client, slot, [(FIRST_COUNT, json!(self))])
+        let sql = "WITH replaced AS (DELETE FROM outbox_tailer.delete_count WHERE slot = $1 AND is_first AND lsn <> $2)
+                   INSERT INTO outbox_tailer.delete_count VALUES ($1, true, $2, $3, $4, $5) ON CONFLICT DO NOTHING";
+        let params: Params = &[
+            &slot,
+            &self.lsn,
+            &self.period,
+            &self.unexplained,
+            &self.is_settled,
+        ];
+        client
+            .write("record the count of deleted rows", sql, params)
             .await
-        {
-            Err(e) if e.sqlstate() == Some("42501") => Ok(()),
-            stored => stored,
-        }
     }
 
     /// Returns the number of deletes since `position`, or `None` if none of the `earlier` counts shows it.
     fn since(&self, mut earlier: Vec<DeleteCount>, position: Lsn) -> Option<i64> {
-        earlier.retain(|count| count.period == self.period && count.lsn <= position.into());
+        earlier.retain(|count| count.period == self.period && count.lsn <= position);
         earlier.sort_by_key(|count| count.lsn);
         // A count is too low until the deletes of pruning are reported.
         let settled = earlier.iter().rposition(|count| count.is_settled)?;
         let baseline = earlier[settled..].iter().map(|count| count.unexplained);
         Some(self.unexplained - baseline.max()?)
     }
-}
-
-/// Returns whether the role may call [`record_pruning`].
-pub(crate) async fn may_record_pruning(client: &impl Query) -> Result<bool> {
-    let sql = "SELECT bool_and(has_table_privilege('outbox_tailer.watermark', p)) FROM unnest('{INSERT,DELETE}'::text[]) p";
-    client.one("read the role's privileges", sql, &[]).await
 }
 
 /// Records that pruning is about to delete up to this many rows of a table or partition. The server counts
@@ -125,17 +110,12 @@ pub(crate) async fn record_pruning(
     heap: u32,
     rows: i64,
 ) -> Result<()> {
-    let sql = "WITH earlier AS (
-                 DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND CASE WHEN starts_with(slot, $1) THEN
-                   split_part(slot, '/', 3)::oid = $2 OR NOT EXISTS (SELECT FROM pg_class WHERE oid = split_part(slot, '/', 3)::oid) END
-                 RETURNING split_part(slot, '/', 3)::oid AS heap, lsn)
-               INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
-               SELECT $1 || $2::oid::text || '/', coalesce(max(lsn), '0/0') + $3::bigint::numeric, '1:1:' FROM earlier WHERE heap = $2";
-    let (what, prefix) = (
-        NoteKind::Pruned.what("record"),
-        NoteKind::Pruned.prefix(slot),
-    );
-    client.write(&what, sql, &[&prefix, &heap, &rows]).await
+    let sql = "WITH dropped AS (
+                 DELETE FROM outbox_tailer.pruned_rows WHERE slot = $1 AND NOT EXISTS (SELECT FROM pg_class WHERE oid = table_oid))
+               INSERT INTO outbox_tailer.pruned_rows AS stored (slot, table_oid, rows) VALUES ($1, $2, $3)
+               ON CONFLICT (table_oid, slot) DO UPDATE SET rows = stored.rows + $3, last_batch_at = now()";
+    let what = "record the count of pruned rows";
+    client.write(what, sql, &[&slot, &heap, &rows]).await
 }
 
 /// Deletes that might have taken unpublished events with them.
@@ -202,14 +182,10 @@ pub(crate) async fn unexplained_deletes(
 ) -> Result<Option<CountedDeletes>> {
     let mut heaps = deletes_since_cutover(client, tables).await?;
     if let Some(position) = position.filter(|_| !heaps.is_empty()) {
-        let notes = NoteKind::Deletes
-            .read(client, &config.postgres.slot)
-            .await?;
-        let earlier = notes
-            .values()
-            .filter_map(|it| serde_json::from_str(it).ok());
+        let sql = "SELECT * FROM outbox_tailer.delete_count WHERE slot = $1";
+        let earlier = client.rows(READ, sql, &[&config.postgres.slot]).await?;
         let now = DeleteCount::read(client, config).await?;
-        if let Some(rows) = now.since(earlier.collect(), position) {
+        if let Some(rows) = now.since(earlier, position) {
             let place = match &config.tables[..] {
                 [table] => format!("table {}", quote::text(&table.name())),
                 _ => "the outbox tables".to_owned(),
@@ -245,9 +221,7 @@ async fn deletes_since_cutover(client: &impl Query, tables: &[u32]) -> Result<Ve
 /// Returns the counts of the last baseline by OID, unless the statistics were reset since.
 async fn recorded_counts(client: &impl Query) -> Result<Option<Value>> {
     // `check` also runs before `init`.
-    let is_readable = "SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('outbox_tailer') AND relname = 'audit'
-                         AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT'))";
-    if !client.one::<bool>(READ, is_readable, &[]).await? {
+    if !schema::exists(client).await? {
         return Ok(None);
     }
     let sql = with_keys!(CutoverDetail { counted_deletes }, DeleteBaseline { period, rows } =>
@@ -262,8 +236,12 @@ mod tests {
     use super::*;
 
     fn count(lsn: u64, unexplained: i64, is_settled: bool) -> DeleteCount {
-        let note = json!({ "lsn": lsn, "period": "1/", "unexplained": unexplained, "is_settled": is_settled });
-        serde_json::from_value(note).unwrap()
+        DeleteCount {
+            lsn: lsn.into(),
+            period: "1/".to_owned(),
+            unexplained,
+            is_settled,
+        }
     }
 
     fn since(earlier: &[DeleteCount], position: u64) -> Option<i64> {

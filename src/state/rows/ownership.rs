@@ -24,6 +24,7 @@
 use std::collections::BTreeMap;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio_postgres::Row;
 
 use crate::config::TableConfig;
 use crate::core::Diagnostic;
@@ -73,6 +74,8 @@ pub(crate) struct Ownership {
     /// trigger exists, and after a cancelled cutover, whose stream-owned rows return to the
     /// pollers.
     pub cutover_lsn: Option<Lsn>,
+    /// Whether an operator has confirmed, since the last cutover, that consumers have read the pollers' records.
+    pub consumers_caught_up: bool,
     /// The ownership column of each table, by table OID.
     pub columns: BTreeMap<u32, OwnerColumn>,
 }
@@ -81,21 +84,21 @@ impl Ownership {
     /// Reads the cutover state of a slot. Returns `None` if its tables were never taken over from
     /// pollers.
     pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<Self>> {
-        let sql = "SELECT phase, fence_lsn, table_oid::oid, column_name FROM outbox_tailer.ownership WHERE slot = $1";
-        let rows: Vec<(String, _, _, _)> = client.rows(READ, sql, &[&slot]).await?;
-        let Some((phase, cutover_lsn, ..)) = rows.first() else {
+        // The checks before an upgrade of the schema read this table too, which then lacks the last column.
+        let sql = "SELECT phase, fence_lsn, table_oid::oid, column_name, to_jsonb(o) @> '{\"consumers_caught_up\": true}' AS consumers_caught_up
+                   FROM outbox_tailer.ownership o WHERE slot = $1";
+        let rows: Vec<Row> = client.rows(READ, sql, &[&slot]).await?;
+        let Some(first) = rows.first() else {
             return Ok(None);
         };
+        let column = |row: &Row| (row.get("table_oid"), OwnerColumn(row.get("column_name")));
         Ok(Some(Self {
             slot: slot.to_owned(),
-            phase: phase
-                .parse()
+            phase: (first.get::<_, &str>("phase").parse())
                 .map_err(|_| Error::bug("outbox_tailer.ownership contains an unknown phase"))?,
-            cutover_lsn: *cutover_lsn,
-            columns: rows
-                .into_iter()
-                .map(|(.., table, column)| (table, OwnerColumn(column)))
-                .collect(),
+            cutover_lsn: first.get("fence_lsn"),
+            consumers_caught_up: first.get("consumers_caught_up"),
+            columns: rows.iter().map(column).collect(),
         }))
     }
 
@@ -254,12 +257,19 @@ pub(crate) async fn begin(
 /// it.
 pub(crate) async fn set_cutover_lsn(client: &impl Query, slot: &str) -> Result<Option<Lsn>> {
     let fence =
-        "UPDATE outbox_tailer.ownership SET phase = 'draining', fence_lsn = pg_current_wal_insert_lsn()
+        "UPDATE outbox_tailer.ownership SET phase = 'draining', fence_lsn = pg_current_wal_insert_lsn(), consumers_caught_up = false
                  WHERE slot = $1 RETURNING fence_lsn";
     Ok(client
         .rows("record the cutover LSN", fence, &[&slot])
         .await?
         .pop())
+}
+
+/// Records that consumers have read the pollers' records.
+pub(crate) async fn record_consumers_caught_up(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = "UPDATE outbox_tailer.ownership SET consumers_caught_up = true WHERE slot = $1";
+    let what = "record that consumers have caught up";
+    client.write(what, sql, &[&slot]).await
 }
 
 /// Moves the cutover LSN without changing the phase. The poller-owned rows before `lsn` must be delivered.

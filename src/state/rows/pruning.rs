@@ -1,23 +1,21 @@
-//! The result of the worker's last attempt to prune, as a [note](crate::state::notes) for `status` and the metrics.
+//! Table `outbox_tailer.pruning`: the result of the worker's last attempt to prune, for `status` and the metrics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use strum::{IntoStaticStr, VariantArray};
-use tokio_postgres::{Client, error::SqlState};
+use tokio_postgres::{Client, types::Json};
 
 use super::{verification::release_step, watermark};
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Result;
-use crate::postgres::{Query, encoding::storable_json, time::now_ms};
+use crate::postgres::{Query, encoding::storable, time::now_ms};
 use crate::state::audit::{PruneDetail, with_keys};
-use crate::state::notes::NoteKind;
 
-const RESULT: &str = "result";
-const HAS_DELETED: &str = "has_deleted";
-/// A reason is truncated to this length, because a note must fit into an index entry.
+const READ: &str = "read the result of pruning";
+const WRITE: &str = "record the result of pruning";
+/// A reason is truncated to this length, because `status` shows it on one line.
 const REASON_CHARACTERS: usize = 450;
 
 /// Why a row is kept although it is older than the retention period.
@@ -114,13 +112,13 @@ pub(crate) struct PruningStatus {
 impl PruningStatus {
     /// Returns `None` if no worker has pruned yet.
     pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<Self>> {
-        let notes = NoteKind::Pruning.read(client, slot).await?;
-        if notes.is_empty() {
-            return Ok(None);
-        }
-        let result = notes.get(RESULT);
-        let result = result.and_then(|note| serde_json::from_str(note).ok());
-        Ok(Some(result.unwrap_or_default()))
+        let sql = "SELECT kept, failure FROM outbox_tailer.pruning WHERE slot = $1";
+        let found = client.optional(READ, sql, &[&slot]).await?;
+        Ok(found.map(|(Json(kept), failure)| PruningStatus {
+            kept,
+            failure,
+            begins_in_seconds: None,
+        }))
     }
 
     /// Works like [`Self::read`], and determines when pruning can begin.
@@ -141,38 +139,40 @@ impl PruningStatus {
 
     /// Replaces the stored result.
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
-        let shorten = |text: &String| String::from_iter(text.chars().take(REASON_CHARACTERS));
-        let result = json!({ "kept": self.kept, "failure": self.failure.as_ref().map(shorten) });
-        let result = storable_json(client, result).await?;
-        NoteKind::Pruning
-            .write(client, slot, [(RESULT, result)])
+        let mut failure = None;
+        if let Some(text) = &self.failure {
+            let text = String::from_iter(text.chars().take(REASON_CHARACTERS));
+            failure = Some(storable(client, &text).await?);
+        }
+        let sql = "INSERT INTO outbox_tailer.pruning AS stored (slot, kept, failure) VALUES ($1, $2, $3)
+                   ON CONFLICT (slot) DO UPDATE SET kept = $2, failure = $3 WHERE (stored.kept, stored.failure) IS DISTINCT FROM ($2, $3)";
+        client
+            .write(WRITE, sql, &[&slot, &Json(&self.kept), &failure])
             .await
     }
 }
 
 /// Records that a worker has pruned rows, which explains the deletes that PostgreSQL has counted.
 pub(crate) async fn record_deletes(client: &impl Query, slot: &str) -> Result<()> {
-    let note = [(HAS_DELETED, true)];
-    NoteKind::Pruning.write(client, slot, note).await
+    let sql = "INSERT INTO outbox_tailer.pruning AS stored (slot, has_deleted) VALUES ($1, true)
+               ON CONFLICT (slot) DO UPDATE SET has_deleted = true WHERE NOT stored.has_deleted";
+    client.write(WRITE, sql, &[&slot]).await
 }
 
 pub(in crate::state) async fn has_deleted(client: &impl Query, slot: &str) -> Result<bool> {
-    let notes = NoteKind::Pruning.read(client, slot).await?;
-    Ok(notes.contains_key(HAS_DELETED))
+    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.pruning WHERE slot = $1 AND has_deleted)";
+    client.one(READ, sql, &[&slot]).await
 }
 
 /// Returns whether `prune` or a worker has recorded that it deleted rows of the slot's tables. `false`
-/// proves nothing: an interrupted run records nothing, and the role might not be allowed to read the
-/// records. Call it outside a transaction.
+/// proves nothing, because an interrupted run records nothing.
 pub(crate) async fn is_known_to_have_pruned(client: &Client, slot: &str) -> Result<bool> {
-    let if_allowed = |found: Result<bool>| match found {
-        Err(e) if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) => Ok(false),
-        found => found,
-    };
     let sql = &with_keys!(PruneDetail { rows, partitions } =>
         "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND action = 'prune'
                           AND (detail->'{rows}' <> '0' OR detail->'{partitions}' <> '[]'))"
     );
-    let by_command = client.one("read the records of prune", sql, &[&slot]).await;
-    Ok(if_allowed(by_command)? || if_allowed(has_deleted(client, slot).await)?)
+    let by_command = client
+        .one("read the records of prune", sql, &[&slot])
+        .await?;
+    Ok(by_command || has_deleted(client, slot).await?)
 }

@@ -23,11 +23,10 @@ use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::page_ranges::PageRanges;
 use crate::postgres::xid::{FullXid, is_older};
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::writer::Writer;
-use crate::state::audit::{SkipDetail, is_table_removed, with_keys};
 use crate::state::chronology::Chronology;
+use crate::state::dating;
 use crate::state::undelivered::not_streamed::Entries;
-use crate::state::undelivered::quarantine;
+use crate::state::undelivered::skips::is_table_removed;
 
 /// What is known about the delivery of a stored row. If several apply, the first one counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
@@ -81,6 +80,8 @@ pub(crate) struct Standings {
     unpublished: Vec<strays::NamedEvent>,
     /// The transaction of the newest row that a stray entry might have named.
     newest_in_doubt: Option<FullXid>,
+    /// Whether to ignore the skips whose rows an operator has released for pruning.
+    omits_released: bool,
 }
 
 #[derive(serde::Serialize)]
@@ -95,10 +96,12 @@ struct Withheld {
 /// A skipped or quarantined event, as the worker's tables record it.
 #[apply(from_row)]
 struct WithheldRow {
-    id: Option<String>,
+    id: String,
     key: Option<Vec<u8>>,
     standing: i32,
-    writer: Writer,
+    /// The transaction up to which the entry covers rows, and the newest that can have written it.
+    xid: FullXid,
+    latest: FullXid,
     /// Whether the key can be that of the Kafka record: converted, and cut.
     is_record_key: bool,
 }
@@ -126,17 +129,38 @@ impl Standings {
         table: &TableConfig,
         oid: u32,
     ) -> Result<Self> {
+        let standings = Self::without_state(client, table, oid).await?;
+        standings.with_all_facts(client, slots, table).await
+    }
+
+    /// Works like [`Self::read`], but a skip that an operator has released no longer keeps its row.
+    pub(crate) async fn read_for_pruning(
+        client: &impl Query,
+        slots: &[&str],
+        table: &TableConfig,
+        oid: u32,
+    ) -> Result<Self> {
         let mut standings = Self::without_state(client, table, oid).await?;
-        standings.read_state(client, slots, table).await?;
-        standings.newest_in_doubt = strays::newest_in_doubt(
+        standings.omits_released = true;
+        standings.with_all_facts(client, slots, table).await
+    }
+
+    async fn with_all_facts(
+        mut self,
+        client: &impl Query,
+        slots: &[&str],
+        table: &TableConfig,
+    ) -> Result<Self> {
+        self.read_state(client, slots, table).await?;
+        self.newest_in_doubt = strays::newest_in_doubt(
             client,
             table,
-            &standings.event,
-            &standings.unpublished,
-            standings.not_streamed.as_ref(),
+            &self.event,
+            &self.unpublished,
+            self.not_streamed.as_ref(),
         )
         .await?;
-        Ok(standings)
+        Ok(self)
     }
 
     /// Reads what any of the slots has recorded. Read the position first: whatever is recorded
@@ -169,35 +193,38 @@ impl Standings {
         table: &TableConfig,
     ) -> Result<()> {
         let what = "read the skipped, parked and dead-lettered events";
+        let chronology = Chronology::read(client).await?;
         // A skip names its table, which might have been renamed since.
-        let mut sql = with_keys!(SkipDetail { event_id, key, table, commit_lsn, undone } =>
-            "SELECT detail->>'{event_id}' AS id, convert_to(detail->>'{key}', 'UTF8') AS key, CASE WHEN detail->>'{table}' = $2 THEN {skipped} ELSE {disputed} END AS standing,
-                    {skipped_by} AS writer, detail->>'{commit_lsn}' IS DISTINCT FROM '0/0' AS is_record_key
-             FROM outbox_tailer.audit a WHERE slot = ANY ($1) AND action = 'skip' AND NOT detail ? '{undone}'
-               AND (detail->>'{table}' = $2 OR NOT {is_table_removed} AND NOT EXISTS (
-                 SELECT FROM outbox_tailer.position p WHERE p.slot = a.slot
-                   AND (p.descriptor->'tables' ? (detail->>'{table}') OR starts_with(detail->>'{table}', 'prefix:'))))",
+        let sql = format!(
+            "SELECT event_id AS id, convert_to(key, 'UTF8') AS key, CASE WHEN table_name = $2 THEN {skipped} ELSE {disputed} END AS standing,
+                    {dates}, commit_lsn IS NOT NULL AS is_record_key
+             FROM outbox_tailer.skip s JOIN outbox_tailer.audit a USING (id)
+             WHERE s.slot = ANY ($1) AND undone_at IS NULL AND NOT ($4 AND released_at IS NOT NULL)
+               AND (table_name = $2 OR NOT {is_table_removed} AND NOT EXISTS (
+                 SELECT FROM outbox_tailer.position p WHERE p.slot = s.slot
+                   AND (p.descriptor->'tables' ? table_name OR starts_with(table_name, 'prefix:'))))
+             UNION ALL
+             SELECT event_id, key, CASE WHEN way = 'parked' THEN {parked} WHEN has_copy THEN {partial} ELSE {dead_letter} END, {dates}, false
+             FROM outbox_tailer.set_aside a WHERE slot = ANY ($1) AND table_oid = $3::oid AND way <> 'refused'",
             skipped = Standing::Skipped.sql(),
             disputed = Standing::Disputed.sql(),
+            parked = Standing::Parked.sql(),
+            partial = Standing::PartialDeadLetter.sql(),
+            dead_letter = Standing::DeadLetter.sql(),
             is_table_removed = is_table_removed(),
-            skipped_by = Writer::of_audit_sql()
+            dates = format_args!(
+                "{} AS xid, {} AS latest",
+                dating::covered_until("a", chronology.are_copies_recent()),
+                dating::latest("a")
+            ),
         );
-        if !quarantine::is_unused(client).await? {
-            sql += &format!(
-                " UNION ALL SELECT event_id, key, CASE WHEN way = 'parked' THEN {} WHEN message IS NULL THEN {} ELSE {} END, {set_aside_by}, false
-                  FROM outbox_tailer.set_aside WHERE slot = ANY ($1) AND table_oid = {}::oid AND way <> 'refused'",
-                Standing::Parked.sql(),
-                Standing::DeadLetter.sql(),
-                Standing::PartialDeadLetter.sql(),
-                self.event.table,
-                set_aside_by = Writer::of_time_sql("set_aside_at")
-            );
-        }
-        let rows: Vec<WithheldRow> = client.rows(what, &sql, &[&slots, &table.name()]).await?;
+        let (name, oid) = (table.name(), self.event.table);
+        let rows: Vec<WithheldRow> = client
+            .rows(what, &sql, &[&slots, &name, &oid, &self.omits_released])
+            .await?;
         if rows.is_empty() {
             return Ok(());
         }
-        let chronology = Chronology::read(client).await?;
         let has_text_keys = table.key_form == Format::Text && table.key_schema.is_none();
         // Such a key has no escapes, and no replacements for other bytes.
         let is_plain = |key: &str| {
@@ -210,21 +237,18 @@ impl Standings {
             id,
             key,
             standing,
-            writer,
+            mut xid,
+            mut latest,
             is_record_key,
         } in rows
         {
-            let Some(id) = id else { continue };
-            // Each retry renews the xmin of a parked event, so only its key tells it from a row
-            // that has taken over its id.
+            // Each retry dates a parked event anew, so only its key tells it from a row that has taken
+            // over its id. It counts as recent, as its row does.
             let is_parked = standing == Standing::Parked.sql();
-            let (xid, latest) = if is_parked {
-                let retried_by = chronology.recent(writer.xmin);
-                (retried_by, retried_by)
-            } else {
-                let known = chronology.known(&writer);
-                (known.unwrap_or_default(), chronology.latest(&writer))
-            };
+            if is_parked {
+                latest = chronology.recent(latest.xid());
+                xid = latest;
+            }
             let can_repeat =
                 (is_parked || !self.event.is_id_unique) && !is_random_id(id.as_bytes());
             let key = key

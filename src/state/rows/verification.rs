@@ -1,11 +1,7 @@
 //! Table `outbox_tailer.verification`: how far verification has come, and its result.
 //!
-//! A slot has one row. An earlier release can have named it `<slot>/implicit`, in this table and in
-//! `outbox_tailer.unverified`, and passes continue under that name.
-//!
-//! The cursor consists of transaction ids, so it does not count once logical replication or a dump
-//! has copied the row. The first element of `tables` has the id of the row's last writer, which is
-//! then no longer its `xmin`.
+//! The cursor consists of transaction ids, so it does not count once the row is a
+//! [copy](crate::state::dating). Its ranges of incomparable rows are in table `outbox_tailer.incomparable`.
 
 mod table;
 
@@ -14,13 +10,15 @@ use std::{collections::BTreeMap, time::SystemTime};
 use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Json;
 
+use self::table::StoredRange;
 pub(crate) use self::table::VerifiedTable;
 use crate::config::Config;
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::xid::{FullXid, full_xid};
+use crate::postgres::xid::FullXid;
 use crate::state::audit::{ReleaseSelection, ReleaseUnverifiedDetail, with_keys};
+use crate::state::dating::is_copy;
 
 const READ: &str = "read outbox_tailer.verification";
 const WRITE: &str = "write to outbox_tailer.verification";
@@ -106,8 +104,6 @@ pub(crate) fn release_step(release: Command) -> Step {
 /// A slot's row in `outbox_tailer.verification`.
 #[derive(Debug, Clone)]
 pub(crate) struct VerificationRow {
-    /// The value of the column `slot`, which the functions of this module take as `name`.
-    pub name: String,
     pub cursor: VerificationCursor,
     pub status: VerificationStatus,
     /// When the last complete pass ended, by the server's clock.
@@ -122,25 +118,6 @@ pub(crate) struct FinishedPass {
     pub had_events: bool,
 }
 
-/// Fails unless the role may store the results of passes.
-pub(crate) async fn require_privileges(client: &impl Query) -> Result<()> {
-    let sql = "SELECT quote_ident(current_user)
-               FROM (VALUES ('verification', '{INSERT,UPDATE}'::text[]), ('unverified', '{SELECT,INSERT,UPDATE,DELETE}')) t (name, privileges),
-                    unnest(privileges) privilege
-               HAVING NOT bool_and(has_table_privilege('outbox_tailer.' || name, privilege))";
-    let what = "read the role's privileges";
-    let Some(role) = client.optional::<String>(what, sql, &[]).await? else {
-        return Ok(());
-    };
-    let grants = format!(
-        "GRANT INSERT, UPDATE ON outbox_tailer.verification TO {role}; GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.unverified TO {role};"
-    );
-    Err(Error::usage(format!(
-        "role {role} cannot record the results of verification"
-    ))
-    .with_step(Step::with("as the owner, run", Command::sql(&grants))))
-}
-
 /// Returns the first other slot that streams one of the slot's tables, and has had no pass for a day.
 pub(crate) async fn slot_without_passes(client: &impl Query, slot: &str) -> Result<Option<String>> {
     let sql = "SELECT min(other.slot) FROM outbox_tailer.position own, outbox_tailer.position other
@@ -148,7 +125,7 @@ pub(crate) async fn slot_without_passes(client: &impl Query, slot: &str) -> Resu
                  AND EXISTS (SELECT FROM jsonb_each(own.descriptor->'tables') a, jsonb_each(other.descriptor->'tables') b
                              WHERE a.value->'oid' = b.value->'oid')
                  AND NOT EXISTS (SELECT FROM outbox_tailer.verification v
-                                 WHERE split_part(v.slot, '/', 1) = other.slot AND finished_at > now() - interval '1 day')";
+                                 WHERE v.slot = other.slot AND finished_at > now() - interval '1 day')";
     client.one(READ, sql, &[&slot]).await
 }
 
@@ -182,51 +159,54 @@ pub(in crate::state) fn last_release_sql() -> String {
     )
 }
 
-/// Returns SQL for a row's `system_identifier`, which is empty in a copy. Earlier releases did not
-/// record the writer, but it cannot be older than the transactions that it has verified.
+/// Returns SQL for the `system_identifier` of row `v`, which is empty in a copy.
 pub(in crate::state) fn origin_sql() -> String {
     format!(
-        "CASE WHEN coalesce(tables->0->>'written_by' = xmin::text, {} >= verified_before) THEN system_identifier ELSE '' END",
-        full_xid("xmin")
+        "CASE WHEN {} THEN '' ELSE system_identifier END",
+        is_copy("v")
     )
 }
 
-/// Returns SQL for a value of the column `tables` that names this transaction as the writer.
-pub(in crate::state) fn with_writer_sql(tables: &str) -> String {
-    format!("jsonb_set({tables}, '{{0,written_by}}', to_jsonb(pg_current_xact_id()::xid::text))")
-}
+/// The assignments that name the present transaction as the writer.
+const SIGN: &str = "written_by = DEFAULT, written_to = DEFAULT";
 
-/// Returns the assignments that every UPDATE needs which leaves the cursor as it is.
+/// Returns the assignments that every UPDATE of row `v` needs which leaves the cursor as it is.
 pub(in crate::state) fn keep_origin_sql() -> String {
-    let (origin, tables) = (origin_sql(), with_writer_sql("tables"));
-    format!("system_identifier = {origin}, tables = {tables}")
+    format!("system_identifier = {}, {SIGN}", origin_sql())
 }
 
 /// Returns the slot's row, if a pass has ever begun.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<VerificationRow>> {
     // The fields of the cursor and of the status are named like their columns.
     let sql = format!(
-        "SELECT slot, to_jsonb(v) || jsonb_build_object('system_identifier', {}),
-                to_jsonb(v) || jsonb_build_object('verified_until', extract(epoch FROM started_at)::float8), finished_at
-         FROM outbox_tailer.verification v WHERE slot IN ($1, $1 || '/implicit') ORDER BY slot <> $1 LIMIT 1",
+        "SELECT to_jsonb(v) || jsonb_build_object('system_identifier', {}, 'tables', verified_tables),
+                to_jsonb(v) || jsonb_build_object('verified_until', extract(epoch FROM started_at)::float8), finished_at,
+                to_jsonb(ARRAY(SELECT jsonb_build_array(table_oid::bigint, first_xid, end_xid, after_release)
+                               FROM outbox_tailer.incomparable WHERE slot = $1 ORDER BY first_xid))
+         FROM outbox_tailer.verification v WHERE slot = $1",
         origin_sql()
     );
     let found = client.optional(READ, &sql, &[&slot]).await?;
-    let Some((name, Json(cursor), Json(status), finished_at)) = found else {
+    let Some((Json(cursor), Json(status), finished_at, Json::<Vec<StoredRange>>(ranges))) = found
+    else {
         return Ok(None);
     };
-    Ok(Some(VerificationRow {
-        name,
+    let mut row = VerificationRow {
         cursor,
         status,
         finished_at,
-    }))
+    };
+    for table in &mut row.cursor.tables {
+        for &(_, first, end, release) in ranges.iter().filter(|range| range.0 == table.oid) {
+            table.incomparable.add(first..end, release);
+        }
+    }
+    Ok(Some(row))
 }
 
 /// Inserts the slot's row, unless it has one.
 pub(crate) async fn insert(client: &impl Query, slot: &str) -> Result<()> {
-    let sql = "INSERT INTO outbox_tailer.verification (slot) SELECT $1::text
-               WHERE NOT EXISTS (SELECT FROM outbox_tailer.verification WHERE split_part(slot, '/', 1) = $1)";
+    let sql = "INSERT INTO outbox_tailer.verification (slot) VALUES ($1) ON CONFLICT DO NOTHING";
     client.write(WRITE, sql, &[&slot]).await
 }
 
@@ -234,27 +214,31 @@ pub(crate) async fn insert(client: &impl Query, slot: &str) -> Result<()> {
 /// delete all others.
 pub(crate) async fn advance(
     client: &impl Query,
-    name: &str,
+    slot: &str,
     cursor: &VerificationCursor,
 ) -> Result<()> {
     let sql = format!(
-        "UPDATE outbox_tailer.verification
-         SET system_identifier = $2, timeline = $3, tables = {}, verified_before = $5, offsets = $6, failure = NULL
-         WHERE slot = $1",
-        with_writer_sql("$4::jsonb")
+        "WITH ranges AS (SELECT (r->>0)::oid, (r->1)::bigint, (r->2)::bigint, (r->3)::bigint FROM jsonb_array_elements($7) r),
+         deleted AS (DELETE FROM outbox_tailer.incomparable WHERE slot = $1 AND (table_oid, first_xid, end_xid, after_release) NOT IN (TABLE ranges)),
+         added AS (INSERT INTO outbox_tailer.incomparable SELECT $1, * FROM ranges ON CONFLICT DO NOTHING)
+         UPDATE outbox_tailer.verification
+         SET system_identifier = $2, timeline = $3, verified_tables = $4, verified_before = $5, offsets = $6, failure = NULL, {SIGN}
+         WHERE slot = $1"
     );
+    let ranges = Vec::from_iter(cursor.tables.iter().flat_map(VerifiedTable::stored_ranges));
     let timeline = i64::from(cursor.timeline);
     client
         .write(
             WRITE,
             &sql,
             &[
-                &name,
+                &slot,
                 &cursor.system_identifier,
                 &timeline,
                 &Json(&cursor.tables),
                 &cursor.verified_before.0,
                 &Json(&cursor.offsets),
+                &Json(ranges),
             ],
         )
         .await
@@ -263,11 +247,11 @@ pub(crate) async fn advance(
 /// Records the times and counts of a pass that has advanced the cursor.
 pub(crate) async fn finish_pass(
     client: &impl Query,
-    name: &str,
+    slot: &str,
     pass: &FinishedPass,
 ) -> Result<()> {
     let sql = format!(
-        "UPDATE outbox_tailer.verification
+        "UPDATE outbox_tailer.verification v
          SET {}, started_at = greatest(started_at, $2), finished_at = now(),
              compared_events = compared_events + $3, last_pass_events = $3,
              nothing_to_compare = $3 = 0::bigint AND ($4 OR nothing_to_compare)
@@ -279,16 +263,16 @@ pub(crate) async fn finish_pass(
         .write(
             WRITE,
             &sql,
-            &[&name, &pass.started_at, &compared, &pass.had_events],
+            &[&slot, &pass.started_at, &compared, &pass.had_events],
         )
         .await
 }
 
 /// Records why the current pass has failed or is waiting.
-pub(crate) async fn record_failure(client: &impl Query, name: &str, failure: &str) -> Result<()> {
+pub(crate) async fn record_failure(client: &impl Query, slot: &str, failure: &str) -> Result<()> {
     let sql = format!(
-        "UPDATE outbox_tailer.verification SET failure = $2, {} WHERE slot = $1 AND failure IS DISTINCT FROM $2",
+        "UPDATE outbox_tailer.verification v SET failure = $2, {} WHERE slot = $1 AND failure IS DISTINCT FROM $2",
         keep_origin_sql()
     );
-    client.write(WRITE, &sql, &[&name, &failure]).await
+    client.write(WRITE, &sql, &[&slot, &failure]).await
 }

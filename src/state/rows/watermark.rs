@@ -3,47 +3,31 @@
 //!
 //! `pg_visible_in_snapshot` cannot be used: a snapshot lists no subtransactions, so those of an
 //! open transaction would count as ended.
-//!
-//! Transaction ids mean something else on a server to which logical replication or a dump has copied
-//! the rows, even if it is a clone with the same system identifier. So each watermark has a note with
-//! the id of the transaction that wrote both. A failover and `pg_upgrade` keep that as the `xmin`.
 
 use std::time::{Duration, SystemTime};
 
-use super::deletes::{self, FIRST_COUNT};
+use super::deletes;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
-use crate::postgres::xid::{FullXid, full_xid, is_older};
+use crate::postgres::xid::{FullXid, is_older};
 use crate::postgres::{Query, apply, from_row};
-use crate::state::notes::NoteKind;
+use crate::state::dating::is_copy;
 
 const READ: &str = "read the watermarks";
 
 /// A query for the time at which the statistics of this database were last reset.
 pub(crate) const STATISTICS_RESET: &str = "SELECT greatest(a.stats_reset, d.stats_reset) FROM pg_stat_archiver a, pg_stat_database d WHERE d.datname = current_database()";
 
-/// The name of a watermark's [`NoteKind::Origin`] note.
-const NAME_SQL: &str = "(extract(epoch FROM taken_at) * 1000000)::bigint::text";
-
-/// Returns the SQL condition that row `w` is a watermark of slot `$1` and not a copy. `$2` is the
-/// prefix of the slot's [`NoteKind::Origin`] notes.
-///
-/// Earlier releases wrote no note, but no transaction is older than its own snapshot.
+/// Returns the SQL condition that row `w` is a watermark of slot `$1`. A copy proves nothing.
 fn is_own() -> String {
-    let notes = "FROM outbox_tailer.watermark n WHERE starts_with(n.slot, $2)";
-    format!(
-        "(w.slot = $1 AND {} >= pg_snapshot_xmax(w.snapshot)::text::bigint
-          AND ($2::text || {NAME_SQL} || '/' || w.xmin::text IN (SELECT n.slot {notes})
-               OR {NAME_SQL} NOT IN (SELECT split_part(n.slot, '/', 3) {notes})))",
-        full_xid("w.xmin")
-    )
+    format!("(w.slot = $1 AND NOT {})", is_copy("w"))
 }
 
 /// Records a watermark and returns its LSN. The statement's snapshot is taken before the function
 /// reads the end of the WAL.
 ///
-/// It also notes the [count of deletes](super::deletes), which is read before that LSN. It deletes copies,
+/// It also stores the [count of deletes](super::deletes), which is read before that LSN. It deletes copies,
 /// and thins out old watermarks, so that the interval between two stays near a twentieth of their age.
 pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
     let sql = format!(
@@ -55,28 +39,19 @@ pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
                SELECT lsn, lag(taken_at) OVER by_lsn AS before, lead(taken_at) OVER by_lsn AS after
                FROM own WINDOW by_lsn AS (ORDER BY lsn)) neighbours
              WHERE after - before < (now() - after) / 20 ORDER BY lsn LIMIT 1)),
-         thinned AS (
-           DELETE FROM outbox_tailer.watermark
-           WHERE slot = $1 AND lsn NOT IN (SELECT lsn FROM kept)
-              OR starts_with(slot, $2) AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept)),
-         uncounted AS (
-           DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $3)
-             AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept UNION ALL SELECT '{FIRST_COUNT}')),
+         thinned AS (DELETE FROM outbox_tailer.watermark WHERE slot = $1 AND lsn NOT IN (SELECT lsn FROM kept)),
+         uncounted AS (DELETE FROM outbox_tailer.delete_count WHERE slot = $1 AND NOT is_first AND lsn NOT IN (SELECT lsn FROM kept)),
          taken AS (
            INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
-           SELECT $1, pg_current_wal_insert_lsn(), pg_current_snapshot() FROM counted RETURNING lsn, taken_at),
-         noted AS (
-           INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
-           SELECT prefix || {NAME_SQL} || '/' || value, '0/0', '1:1:', 'epoch'
-           FROM taken, counted, LATERAL (VALUES ($2, pg_current_xact_id()::xid::text), ($3, count::text)) note (prefix, value))
+           SELECT $1, pg_current_wal_insert_lsn(), pg_current_snapshot() FROM counted RETURNING lsn),
+         stored AS (
+           INSERT INTO outbox_tailer.delete_count
+           SELECT $1, false, taken.lsn, period, unexplained, is_settled FROM taken, counted ON CONFLICT DO NOTHING)
          SELECT lsn FROM taken",
         is_own(),
         deletes::count_sql(deletes::RECORDED_TABLES_SQL)
     );
-    let [origins, counts] = [NoteKind::Origin, NoteKind::Deletes].map(|kind| kind.prefix(slot));
-    client
-        .one("record a watermark", &sql, &[&slot, &origins, &counts])
-        .await
+    client.one("record a watermark", &sql, &[&slot]).await
 }
 
 /// Returns whether some of the slot's watermarks are copies.
@@ -85,8 +60,7 @@ pub(crate) async fn has_copies(client: &impl Query, slot: &str) -> Result<bool> 
         "SELECT EXISTS (SELECT FROM outbox_tailer.watermark w WHERE slot = $1 AND NOT {})",
         is_own()
     );
-    let notes = NoteKind::Origin.prefix(slot);
-    client.one(READ, &sql, &[&slot, &notes]).await
+    client.one(READ, &sql, &[&slot]).await
 }
 
 /// Says so if nothing has pruned for 2^31 transactions. After 2^32, an old row's `xmin` appears to be
@@ -102,8 +76,7 @@ pub(crate) async fn check_age(client: &impl Query, config: &Config) -> Result<Op
         is_own()
     );
     let slot = &config.postgres.slot;
-    let notes = NoteKind::Origin.prefix(slot);
-    let is_old: bool = client.one(READ, &sql, &[slot, &notes]).await?;
+    let is_old: bool = client.one(READ, &sql, &[slot]).await?;
     Ok(is_old.then(|| {
         Diagnostic::new("nothing has pruned the outbox for 2^31 transactions")
             .with_detail("after 2^32, old rows can appear to be new, so a recovery repeats their expired events, and verification calls them missing")
@@ -126,8 +99,7 @@ pub(crate) async fn ages(client: &impl Query, slot: &str) -> Result<Vec<Watermar
          FROM outbox_tailer.watermark w WHERE {} AND taken_at < now() ORDER BY seconds",
         is_own()
     );
-    let notes = NoteKind::Origin.prefix(slot);
-    client.rows(READ, &sql, &[&slot, &notes]).await
+    client.rows(READ, &sql, &[&slot]).await
 }
 
 /// Returns a transaction id before which the server's statistics are incomplete, if they were reset
@@ -135,7 +107,7 @@ pub(crate) async fn ages(client: &impl Query, slot: &str) -> Result<Vec<Watermar
 /// server does not count the changes that it replays.
 pub(crate) async fn statistics_since(client: &impl Query, slot: &str) -> Result<Option<FullXid>> {
     // After a restart, SQL shows only that a promotion has happened at some time before it.
-    let precedes_promotion = "coalesce(lsn <= $3::pg_lsn,
+    let precedes_promotion = "coalesce(lsn <= $2::pg_lsn,
         taken_at <= pg_postmaster_start_time() AND (SELECT timeline_id > 1 FROM pg_control_checkpoint()))";
     let sql = format!(
         "WITH mine AS (
@@ -148,9 +120,8 @@ pub(crate) async fn statistics_since(client: &impl Query, slot: &str) -> Result<
          FROM mine",
         is_own()
     );
-    let notes = NoteKind::Origin.prefix(slot);
     let replayed = end_of_replay(client).await?;
-    client.one(READ, &sql, &[&slot, &notes, &replayed]).await
+    client.one(READ, &sql, &[&slot, &replayed]).await
 }
 
 /// Returns the LSN up to which the server has replayed WAL, if it has done so since it started.
@@ -195,20 +166,15 @@ impl Watermark {
         // one counts as recent.
         let sql = format!(
             "WITH mine AS (
-               SELECT lsn, snapshot, taken_at, taken_at > now() - make_interval(secs => $4) AS young
+               SELECT lsn, snapshot, taken_at, taken_at > now() - make_interval(secs => $3) AS young
                FROM outbox_tailer.watermark w WHERE {} AND taken_at <= now())
              SELECT lsn, pg_snapshot_xmin(snapshot)::text::bigint AS xid, date_trunc('second', taken_at)::text AS taken_at
-             FROM mine WHERE lsn <= $3 AND lsn < ALL (SELECT lsn FROM mine WHERE young)
+             FROM mine WHERE lsn <= $2 AND lsn < ALL (SELECT lsn FROM mine WHERE young)
              ORDER BY lsn DESC LIMIT 1",
             is_own()
         );
-        let notes = NoteKind::Origin.prefix(slot);
         client
-            .optional(
-                READ,
-                &sql,
-                &[&slot, &notes, &confirmed, &retention.as_secs_f64()],
-            )
+            .optional(READ, &sql, &[&slot, &confirmed, &retention.as_secs_f64()])
             .await
     }
 
@@ -227,11 +193,10 @@ impl Watermark {
     ) -> Result<Option<SystemTime>> {
         let sql = format!(
             "SELECT max(taken_at) FROM outbox_tailer.watermark w
-             WHERE {} AND pg_snapshot_xmax(snapshot)::text::bigint <= $3",
+             WHERE {} AND pg_snapshot_xmax(snapshot)::text::bigint <= $2",
             is_own()
         );
-        let notes = NoteKind::Origin.prefix(slot);
-        client.one(READ, &sql, &[&slot, &notes, &self.xid.0]).await
+        client.one(READ, &sql, &[&slot, &self.xid.0]).await
     }
 }
 
@@ -254,8 +219,7 @@ pub(crate) async fn snapshots(client: &impl Query, slot: &str) -> Result<Vec<Wat
          FROM outbox_tailer.watermark w WHERE {} ORDER BY 2, 3",
         is_own()
     );
-    let notes = NoteKind::Origin.prefix(slot);
-    client.rows(READ, &sql, &[&slot, &notes]).await
+    client.rows(READ, &sql, &[&slot]).await
 }
 
 /// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.

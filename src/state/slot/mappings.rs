@@ -2,16 +2,16 @@
 //!
 //! A release often adds a header. The records before it then differ from those that a comparison builds,
 //! although nothing is lost. Only the worker that holds the slot knows which settings are in use: a command
-//! can have another file, and two workers differ during a rollout. So each session stores a
-//! [note](crate::state::notes) of them. The topic and the key are in [`super::position::destinations`]
+//! can have another file, and two workers differ during a rollout. So each session stores them in
+//! table `outbox_tailer.mapping`. The topic and the key are in [`super::position::destinations`]
 //! instead, because `init` must accept their changes.
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio_postgres::{Row, types::Json};
 
-use super::position::PositionRow;
+use super::position::{PositionRow, destinations::stored_hash};
 use crate::config::{Config, TableConfig};
 use crate::core::outbox_config::{Header, OnPoison};
 use crate::core::outbox_event::ColumnName;
@@ -21,7 +21,6 @@ use crate::postgres::Query;
 use crate::postgres::catalog::id_column::{IdColumn, PresentIdColumn};
 use crate::postgres::xid::FullXid;
 use crate::state::chronology::Chronology;
-use crate::state::notes::{NoteKind, hashed_name};
 
 /// How one part of a table's settings relates to those that workers have used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -59,7 +58,7 @@ pub(crate) struct MappingChanges {
 }
 
 /// The settings of one part, and the transaction below which rows can have had others.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 struct Used<T> {
     settings: T,
     before: Option<FullXid>,
@@ -79,8 +78,8 @@ impl<T> Used<T> {
     }
 }
 
-/// The note of one table.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// The settings of one table.
+#[derive(Debug, Clone, PartialEq)]
 struct Mapping {
     /// The server to which the transaction ids apply.
     system_identifier: String,
@@ -93,7 +92,7 @@ struct Mapping {
 
 impl Mapping {
     fn of(table: &TableConfig, id: IdColumn, row: &PositionRow) -> Self {
-        let [value, headers] = settings(table).map(|text| Used::new(hashed_name(&text)));
+        let [value, headers] = settings(table).map(|text| Used::new(stored_hash(&text)));
         Mapping {
             system_identifier: row.system_identifier.clone(),
             id: Used::new(id),
@@ -104,6 +103,54 @@ impl Mapping {
                 OnPoison::Stop | OnPoison::ParkKey => None,
             }),
         }
+    }
+
+    /// Reads a row of `outbox_tailer.mapping`, in which `kind` has column `id_kind` as JSON.
+    fn from_row(row: &Row) -> Self {
+        fn used<T>(row: &Row, settings: T, before: &str) -> Used<T> {
+            let before = row.get(before);
+            Used { settings, before }
+        }
+        let id = IdColumn {
+            table: row.get("id_table"),
+            name: row.get("id_column"),
+            is_member: row.get("id_is_member"),
+            number: row.get("id_attnum"),
+            kind: row.get::<_, Json<_>>("kind").0,
+        };
+        Mapping {
+            system_identifier: row.get("system_identifier"),
+            id: used(row, id, "id_before"),
+            value: used(row, row.get("value_hash"), "value_before"),
+            headers: used(row, row.get("headers_hash"), "headers_before"),
+            dead_letter_topic: used(
+                row,
+                row.get("dead_letter_topic"),
+                "dead_letter_topic_before",
+            ),
+        }
+    }
+
+    /// Returns the columns of its row.
+    fn to_row(&self, slot: &str, table: &str) -> Value {
+        let id = &self.id.settings;
+        json!({
+            "slot": slot,
+            "table_name": table,
+            "system_identifier": self.system_identifier,
+            "id_table": id.table,
+            "id_column": id.name,
+            "id_is_member": id.is_member,
+            "id_attnum": id.number,
+            "id_kind": id.kind,
+            "id_before": self.id.before,
+            "value_hash": self.value.settings,
+            "value_before": self.value.before,
+            "headers_hash": self.headers.settings,
+            "headers_before": self.headers.before,
+            "dead_letter_topic": self.dead_letter_topic.settings,
+            "dead_letter_topic_before": self.dead_letter_topic.before,
+        })
     }
 
     /// Compares the present settings with those that are `noted`. `migrated_by` is the last transaction
@@ -157,8 +204,8 @@ fn settings(table: &TableConfig) -> [String; 2] {
 pub(crate) struct Mappings {
     /// The present settings and their changes, by the name of the table.
     tables: BTreeMap<String, (Mapping, MappingChanges)>,
-    /// The stored notes.
-    notes: BTreeMap<String, String>,
+    /// The stored settings, by the name of the table.
+    stored: BTreeMap<String, Mapping>,
 }
 
 impl Mappings {
@@ -167,23 +214,24 @@ impl Mappings {
         config: &Config,
         row: &PositionRow,
     ) -> Result<Self> {
-        let notes = NoteKind::Mapping
-            .read(client, &config.postgres.slot)
-            .await?;
+        let sql = "SELECT *, to_jsonb(id_kind) AS kind FROM outbox_tailer.mapping WHERE slot = $1";
+        let what = "read the settings of the records that workers have published";
+        let rows: Vec<Row> = client.rows(what, sql, &[&config.postgres.slot]).await?;
+        let by_table = |row: &Row| (row.get("table_name"), Mapping::from_row(row));
+        let stored: BTreeMap<String, _> = rows.iter().map(by_table).collect();
         let ids = IdColumn::read(client, &config.tables).await?;
         let mut tables = BTreeMap::new();
         for (table, id) in config.tables.iter().zip(ids) {
             let Some(id) = id else { continue };
             let present = Mapping::of(table, id.column.clone(), row);
-            let noted = notes.get(&hashed_name(&table.name()));
-            let noted = noted.and_then(|note| serde_json::from_str::<Mapping>(note).ok());
+            let noted = stored.get(&table.name());
             let changes = match noted.filter(|it| it.system_identifier == row.system_identifier) {
-                Some(noted) => present.changes(&noted, migrated_by(client, &id, &noted).await?),
+                Some(noted) => present.changes(noted, migrated_by(client, &id, noted).await?),
                 None => MappingChanges::default(),
             };
             tables.insert(table.name(), (present, changes));
         }
-        Ok(Mappings { tables, notes })
+        Ok(Mappings { tables, stored })
     }
 
     pub(crate) fn changes(&self, table: &TableConfig) -> MappingChanges {
@@ -219,20 +267,27 @@ impl Mappings {
             Change::Unused => Some(published_before),
             _ => change.before(),
         };
-        let (mut outdated, mut new) = (self.notes, Vec::new());
+        let (mut outdated, mut new) = (self.stored, Vec::new());
         for (table, (mut mapping, changes)) in self.tables {
             mapping.id.before = before(changes.id);
             mapping.value.before = before(changes.value);
             mapping.headers.before = before(changes.headers);
             mapping.dead_letter_topic.before = before(changes.dead_letter_topic);
-            let (name, note) = (hashed_name(&table), json!(mapping).to_string());
-            if outdated.remove(&name).as_ref() != Some(&note) {
-                new.push((name, note));
+            if outdated.get(&table) == Some(&mapping) {
+                outdated.remove(&table);
+            } else {
+                new.push(mapping.to_row(slot, &table));
             }
         }
-        NoteKind::Mapping.write(client, slot, new).await?;
-        let outdated = Vec::from_iter(outdated.keys().map(String::as_str));
-        NoteKind::Mapping.delete(client, slot, &outdated).await
+        // The count makes the DELETE run before the INSERT.
+        let sql = "WITH deleted AS (DELETE FROM outbox_tailer.mapping WHERE slot = $1 AND table_name = ANY ($2) RETURNING 1)
+                   INSERT INTO outbox_tailer.mapping
+                   SELECT * FROM jsonb_populate_recordset(NULL::outbox_tailer.mapping, $3) WHERE (SELECT count(*) FROM deleted) >= 0";
+        let what = "record the settings of the records that workers have published";
+        let outdated = Vec::from_iter(outdated.keys());
+        client
+            .write(what, sql, &[&slot, &outdated, &Json(new)])
+            .await
     }
 }
 
@@ -258,13 +313,29 @@ mod tests {
     use super::*;
     use crate::postgres::catalog::id_column::IdKind;
 
-    const NOTE: &str = r#"{"system_identifier":"7","dead_letter_topic":{"before":null,"settings":null},
-        "id":{"before":null,"settings":{"table":1,"name":"id","is_member":false,"number":1,"kind":"number"}},
-        "value":{"before":null,"settings":"a"},"headers":{"before":20,"settings":"b"}}"#;
+    fn stored() -> Mapping {
+        let id = IdColumn {
+            table: 1,
+            name: "id".to_owned(),
+            is_member: false,
+            number: 1,
+            kind: IdKind::Number,
+        };
+        Mapping {
+            system_identifier: "7".to_owned(),
+            id: Used::new(id),
+            value: Used::new("a".to_owned()),
+            headers: Used {
+                settings: "b".to_owned(),
+                before: Some(FullXid(20)),
+            },
+            dead_letter_topic: Used::new(None),
+        }
+    }
 
     #[test]
     fn only_a_migration_or_a_worker_dates_a_change() {
-        let noted: Mapping = serde_json::from_str(NOTE).unwrap();
+        let noted = stored();
         let changes = |change: fn(&mut Mapping)| {
             let mut present = noted.clone();
             change(&mut present);

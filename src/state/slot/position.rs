@@ -144,7 +144,7 @@ pub(crate) const FROM_SQL: &str = "FROM now LEFT JOIN outbox_tailer.position p O
 /// last event, and `$9` has a null for each recorded table that is known to be dropped.
 pub(crate) const MOVE_SQL: &str = "
 UPDATE outbox_tailer.position p
-SET confirmed_lsn = $7, committed_at = coalesce($8, p.committed_at), updated_at = now()
+SET confirmed_lsn = $7, last_commit_at = coalesce($8, p.last_commit_at), updated_at = now()
 FROM now
 WHERE p.slot = $4 AND p.epoch = $5 AND p.confirmed_lsn = $6
   AND jsonb_set(p.descriptor - 'leaves', '{tables}', (p.descriptor->'tables') || $9::jsonb) = now.descriptor - 'leaves'
@@ -485,6 +485,12 @@ pub(crate) async fn accept_leaves(
 pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
     let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
     client.optional(READ, sql, &[&slot]).await
+}
+
+/// Returns the other slots that have a position row in this database.
+pub(crate) async fn other_slots(client: &impl Query, slot: &str) -> Result<Vec<String>> {
+    let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
+    client.rows(READ, sql, &[&slot]).await
 }
 
 /// Returns whether another slot uses this publication.

@@ -9,10 +9,11 @@ use super::position::WRITTEN_BY_SQL;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
-use crate::postgres::xid::{FullXid, Xid, full_xid};
+use crate::postgres::xid::{FullXid, Xid};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{self, RecoverDetail, with_keys};
 use crate::state::chronology::Chronology;
+use crate::state::dating::{DATE_ANEW, is_copy};
 use crate::state::rows::pruning;
 
 /// The key of the advisory lock of slot `$1`.
@@ -169,10 +170,6 @@ pub(crate) async fn rewritten_tables(
 
 /// Deletes the slot's watermarks, except those that this server, or one whose WAL it has replayed,
 /// has taken before `position`. `prune` needs those to know the age of rows.
-///
-/// Transaction ids mean something else in a logical copy, even if it is in a clone with the same
-/// system identifier. A restored dump has rows that are older than their table's primary key, and a
-/// server whose ids lag behind has rows that are older than their own snapshot.
 pub(crate) async fn delete_foreign_watermarks(
     client: &impl Query,
     slot: &str,
@@ -180,13 +177,9 @@ pub(crate) async fn delete_foreign_watermarks(
     position: Lsn,
 ) -> Result<()> {
     let what = "delete old watermarks";
-    let sql = "SELECT xmin FROM pg_constraint WHERE conrelid = 'outbox_tailer.watermark'::regclass AND contype = 'p'";
-    let key_xmin = client.one(what, sql, &[]).await?;
-    let key_added_by = Chronology::read(client).await?.of_catalog_row(key_xmin);
     let sql = format!(
-        "DELETE FROM outbox_tailer.watermark w WHERE slot = $1 AND NOT (
-           $2 AND lsn <= $3 AND {written} >= pg_snapshot_xmax(snapshot)::text::bigint AND {written} > {key_added_by})",
-        written = full_xid("w.xmin"),
+        "DELETE FROM outbox_tailer.watermark w WHERE slot = $1 AND (NOT $2 OR lsn > $3 OR {})",
+        is_copy("w")
     );
     client
         .write(what, &sql, &[&slot, &is_same_cluster, &position])
@@ -200,7 +193,9 @@ pub(crate) async fn move_not_streamed(
     partition: u32,
     table: u32,
 ) -> Result<()> {
-    let sql = "UPDATE outbox_tailer.not_streamed SET table_oid = $3::oid WHERE slot = $1 AND table_oid = $2::oid";
+    let sql = &format!(
+        "UPDATE outbox_tailer.not_streamed SET table_oid = $3::oid, {DATE_ANEW} WHERE slot = $1 AND table_oid = $2::oid"
+    );
     let what = "update outbox_tailer.not_streamed";
     client.write(what, sql, &[&slot, &partition, &table]).await
 }

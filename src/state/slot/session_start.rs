@@ -10,25 +10,11 @@ use crate::postgres::Query;
 use crate::postgres::xid::Xid;
 use crate::state::rows::ages::{self, RowAges};
 
-/// Stores the notes of a session with this `epoch`, which streams from the LSN `from`. `row` is the position
+/// Records the start of a session with this `epoch`, which streams from the LSN `from`. `row` is the position
 /// row as the previous worker has left it.
 ///
-/// Returns the ages that the session must keep current, or `None` if its role may not store notes.
+/// Returns the ages that the session must keep current.
 pub(crate) async fn note_start(
-    client: &impl Query,
-    config: &Config,
-    row: &PositionRow,
-    from: Lsn,
-    epoch: i64,
-) -> Result<Option<RowAges>> {
-    match write_notes(client, config, row, from, epoch).await {
-        // insufficient_privilege: streaming needs no access to the watermarks.
-        Err(e) if e.sqlstate() == Some("42501") => Ok(None),
-        written => written.map(Some),
-    }
-}
-
-async fn write_notes(
     client: &impl Query,
     config: &Config,
     row: &PositionRow,

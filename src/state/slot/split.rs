@@ -14,12 +14,11 @@ use crate::error::Result;
 use crate::kafka::reading::offsets::UnstoredOffsets;
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::state::audit::writer::WRITER_KEY_SQL;
-use crate::state::audit::{self, AdoptSlotDetail, SkipDetail, with_keys};
+use crate::state::audit::{self, AdoptSlotDetail, with_keys};
+use crate::state::dating::DATE_ANEW;
 use crate::state::rows::verification;
-use crate::state::undelivered::lost_topics::{self, NoteAccess, TopicNotes};
-use crate::state::undelivered::owed::is_readable;
-use crate::state::undelivered::{quarantine, unverified};
+use crate::state::undelivered::lost_topics::{self, TopicNotes};
+use crate::state::undelivered::{quarantine, skips, unverified};
 
 const CARRY: &str = "carry over what the copied replication slot still owes";
 
@@ -74,35 +73,30 @@ impl Split<'_> {
                 "SELECT id, event_id, encode(key, 'escape') AS key FROM outbox_tailer.set_aside
                  WHERE slot = $1 AND table_oid = $3::oid AND way = 'dead_letter' AND message IS NULL",
             );
-        let sql = format!("UPDATE outbox_tailer.set_aside SET slot = $2 WHERE id IN ({letters})");
+        let sql = format!(
+            "UPDATE outbox_tailer.set_aside SET slot = $2, {DATE_ANEW} WHERE id IN ({letters})"
+        );
         client.write(CARRY, &sql, &[origin, copy, oid]).await?;
 
-        let skips = share.select(&with_keys!(SkipDetail { event_id, key, table, undone } =>
-            "SELECT id, detail->>'{event_id}' AS event_id, detail->>'{key}' AS key FROM outbox_tailer.audit
-             WHERE slot = $1 AND action = 'skip' AND detail->>'{table}' = $3 AND NOT detail ? '{undone}'"
-        ));
-        let sql = format!(
-            "INSERT INTO outbox_tailer.audit (at, slot, action, actor, detail)
-             SELECT at, $2, action, actor, detail || {WRITER_KEY_SQL} FROM outbox_tailer.audit WHERE id IN ({skips}) ORDER BY id"
+        let skipped = share.select(
+            "SELECT id, event_id, key FROM outbox_tailer.skip WHERE slot = $1 AND table_name = $3 AND undone_at IS NULL",
         );
+        let sql = skips::insert_sql(&format!(
+            "INSERT INTO outbox_tailer.audit (at, slot, action, actor, detail)
+             SELECT at, $2, action, actor, detail FROM outbox_tailer.audit WHERE id IN ({skipped}) ORDER BY id"
+        ));
         let name = share.table.name();
         client.write(CARRY, &sql, &[origin, copy, &name]).await?;
 
-        if !is_readable(client, "unverified").await? {
-            return Ok(());
-        }
         let listed = share.select(
-            "SELECT id, event_id, key FROM outbox_tailer.unverified WHERE split_part(slot, '/', 1) = $1 AND table_oid = $2::oid",
+            "SELECT id, event_id, key FROM outbox_tailer.unverified WHERE slot = $1 AND table_oid = $3::oid",
         );
-        let listed: Vec<i64> = client.rows(CARRY, &listed, &[origin, oid]).await?;
-        // Without entries, the role needs no privilege to insert.
-        if listed.is_empty() {
-            return Ok(());
-        }
-        let sql = "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, reason, found_at)
-                   SELECT $2 || substr(slot, length($1) + 1), table_oid, event_id, key, verdict, reason, found_at
-                   FROM outbox_tailer.unverified WHERE id = ANY ($3) ORDER BY id ON CONFLICT DO NOTHING";
-        client.write(CARRY, sql, &[origin, copy, &listed]).await
+        let sql = format!(
+            "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, reason, found_at)
+             SELECT $2, table_oid, event_id, key, verdict, reason, found_at
+             FROM outbox_tailer.unverified WHERE id = ANY (ARRAY({listed})) ORDER BY id ON CONFLICT DO NOTHING"
+        );
+        client.write(CARRY, &sql, &[origin, copy, oid]).await
     }
 
     /// Moves the parked events and kept dead letters that match the row filter. Their stored copies
@@ -120,7 +114,7 @@ impl Split<'_> {
             format!("(e.value->>{literal})::{kind} AS {identifier}")
         });
         let update = format!(
-            "UPDATE outbox_tailer.set_aside SET slot = $1 WHERE id = ANY (ARRAY(
+            "UPDATE outbox_tailer.set_aside SET slot = $1, {DATE_ANEW} WHERE id = ANY (ARRAY(
                SELECT e.key::bigint FROM jsonb_each($2) e WHERE EXISTS (SELECT FROM (SELECT {}) r WHERE {})))",
             Vec::from_iter(values).join(", "),
             share.filter
@@ -153,40 +147,25 @@ impl Split<'_> {
         let offsets = UnstoredOffsets {
             ends: notes.marks,
             lost: notes.lost.into_iter().map(|topic| (topic, 1)).collect(),
-            ..UnstoredOffsets::default()
         };
-        match NoteAccess::of(client).await? {
-            NoteAccess::Write => lost_topics::store(client, copy, &offsets).await?,
-            _ => lost_topics::store_in_audit(client, copy, &offsets).await?,
-        }
-        let sql = "SELECT has_table_privilege('outbox_tailer.verification', 'INSERT')";
-        let may_insert: bool = client.one(CARRY, sql, &[]).await?;
+        lost_topics::store(client, copy, &offsets).await?;
         // The origin's passes have left out the rows of `cutover --after-id`, which the copy does not know.
         let system_identifier = match audit::last_cutover(client, origin).await?.after_id {
             Some(_) => "''".to_owned(),
             None => verification::origin_sql(),
         };
-        let sql = "SELECT slot, unverified_events <> '{}' FROM outbox_tailer.verification WHERE split_part(slot, '/', 1) = $1";
-        for (name, has_problems) in client
-            .rows::<(String, bool)>(CARRY, sql, &[&origin])
-            .await?
-        {
-            if !has_problems && !may_insert {
-                continue;
-            }
-            let renamed = name.replacen(origin, copy, 1);
-            let sql = format!(
-                "INSERT INTO outbox_tailer.verification
-                 SELECT (jsonb_populate_record(v, jsonb_build_object('slot', $2::text, 'system_identifier', {system_identifier}, 'tables', {}))).*
-                 FROM outbox_tailer.verification v WHERE slot = $1 ON CONFLICT DO NOTHING",
-                verification::with_writer_sql("tables")
-            );
-            client.write(CARRY, &sql, &[&name, &renamed]).await?;
-            if has_problems {
-                unverified::recount(client, &renamed).await?;
-            }
-        }
-        Ok(())
+        let columns = "timeline, verified_tables, verified_before, offsets, started_at, finished_at, compared_events, last_pass_events,
+                       nothing_to_compare, failure";
+        let sql = format!(
+            "WITH copied AS (
+               INSERT INTO outbox_tailer.verification (slot, system_identifier, {columns})
+               SELECT $2, {system_identifier}, {columns} FROM outbox_tailer.verification v WHERE slot = $1
+               ON CONFLICT DO NOTHING RETURNING slot)
+             INSERT INTO outbox_tailer.incomparable
+             SELECT copied.slot, table_oid, first_xid, end_xid, after_release FROM copied, outbox_tailer.incomparable i WHERE i.slot = $1"
+        );
+        client.write(CARRY, &sql, &[&origin, &copy]).await?;
+        unverified::recount(client, copy).await
     }
 
     /// Deletes the copy's entries in `outbox_tailer.not_streamed` for a table, except those with the

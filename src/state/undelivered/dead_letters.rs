@@ -1,10 +1,9 @@
 //! Counts the entries of dead letters, and reads and deletes them for a backfill that publishes their
 //! events.
 
-use super::{owed::is_readable, quarantine};
-use crate::core::{Step, quote::Command};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
+use crate::state::privileges::{self, DELETE_DEAD_LETTERS};
 
 /// A dead letter as `outbox_tailer.set_aside` records it.
 #[apply(from_row)]
@@ -17,11 +16,8 @@ pub(crate) struct DeadLetterEntry {
     pub is_kept: bool,
 }
 
-/// Counts the slot's dead letters that were not released. Returns 0 if the role may not read them.
+/// Counts the slot's dead letters that were not released.
 pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<u64> {
-    if !is_readable(client, "set_aside").await? {
-        return Ok(0);
-    }
     let sql =
         "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'dead_letter'";
     let count = client.one("count the dead letters", sql, &[&slot]).await?;
@@ -35,23 +31,21 @@ pub(crate) async fn read(
     table: u32,
     ids: &[&str],
 ) -> Result<Vec<DeadLetterEntry>> {
-    let sql = "SELECT id AS row_id, event_id, coalesce(key, '') AS key, message IS NOT NULL AS is_kept FROM outbox_tailer.set_aside
+    let sql = "SELECT id AS row_id, event_id, coalesce(key, '') AS key, has_copy AS is_kept FROM outbox_tailer.set_aside
                WHERE slot = $1 AND way = 'dead_letter' AND table_oid::oid = $2 AND event_id = ANY ($3)";
-    quarantine::select(client, sql, &[&slot, &table, &ids]).await
+    client
+        .rows("read the dead letters", sql, &[&slot, &table, &ids])
+        .await
 }
 
 /// Fails with a usage error if the role may not call [`delete`]. No other backfill needs that privilege.
 pub(crate) async fn require_delete_privilege(client: &impl Query) -> Result<()> {
-    let sql = "SELECT quote_ident(current_user) WHERE NOT has_table_privilege('outbox_tailer.set_aside', 'DELETE')";
-    let Some(role) = quarantine::select::<String>(client, sql, &[]).await?.pop() else {
-        return Ok(());
-    };
-    let grant = format!("GRANT DELETE ON outbox_tailer.set_aside TO {role};");
-    Err(Error::usage(
-        "--include-dead-letters needs the DELETE privilege on outbox_tailer.set_aside",
+    privileges::require(
+        client,
+        &[&DELETE_DEAD_LETTERS],
+        "use --include-dead-letters",
     )
-    .with_hint("run this command as the table owner")
-    .with_step(Step::with("or run", Command::sql(&grant))))
+    .await
 }
 
 /// Deletes entries together with their kept copies.

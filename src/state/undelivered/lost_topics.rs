@@ -3,7 +3,6 @@
 //! A watermark proves that Kafka acknowledged a row, not that Kafka still has it. So `prune` deletes nothing from the tables of
 //! a lost topic until an operator accepts the loss.
 
-mod journal;
 mod marks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,17 +18,16 @@ use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::existing_topics;
 use crate::kafka::reading::offsets::checks::compare_all;
 use crate::kafka::reading::offsets::last_records::{self, LastRecords};
-use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
-use crate::postgres::xid::{FullXid, full_xid};
+use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets};
+use crate::postgres::xid::FullXid;
 use crate::postgres::{self, Query};
-use crate::state::audit::writer::Writer;
 use crate::state::audit::{
-    AcceptLostTopicDetail, AuditAction, BackfillDetail, BackfillSelection, OffsetsDetail,
-    actions_sql, with_keys,
+    AcceptLostTopicDetail, AuditAction, BackfillDetail, BackfillSelection, actions_sql, with_keys,
 };
-use crate::state::chronology::Chronology;
-use crate::state::notes::NoteKind;
+use crate::state::dating::{self, DATE_ANEW};
 use crate::state::tables::{self, Scope};
+
+const RECORD: &str = "record which topics have lost events";
 
 /// The time limit of each step of [`check_last_records`] that asks Kafka.
 const CHECK_LIMIT: Duration = Duration::from_secs(30);
@@ -49,7 +47,7 @@ pub(crate) struct TopicNotes {
 }
 
 impl TopicNotes {
-    /// Reads the notes of a slot about the topics that the configured tables publish to.
+    /// Reads what a slot has stored about the topics that the configured tables publish to.
     pub(crate) async fn read(client: &impl Query, config: &Config, slot: &str) -> Result<Self> {
         let mut notes = Self::read_all(client, slot).await?;
         let is_used = |topic: &str| config.entries().any(|table| publishes_to(table, topic));
@@ -58,20 +56,13 @@ impl TopicNotes {
         Ok(notes)
     }
 
-    /// Reads all notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
+    /// Reads what a slot has stored about all topics.
     pub(crate) async fn read_all(client: &impl Query, slot: &str) -> Result<Self> {
-        let Some((mut marks, last_records)) = if_allowed(marks::read(client, slot).await)? else {
-            return Ok(Self::default());
-        };
-        let (journaled, mut lost) =
-            if_allowed(journal::read(client, slot).await)?.unwrap_or_default();
-        lost.extend(NoteKind::Lost.read(client, slot).await?.into_keys());
-        // Recording a loss cannot delete the journal's offsets.
-        for (topic, ends) in journaled.iter().filter(|(topic, _)| !lost.contains(*topic)) {
-            for (&partition, &end) in ends {
-                raise(&mut marks, topic, partition, end);
-            }
-        }
+        // A loss is recorded before its offsets are deleted, so this order cannot miss both.
+        let (marks, last_records) = marks::read(client, slot).await?;
+        let sql = "SELECT topic FROM outbox_tailer.lost_topic WHERE slot = $1";
+        let what = "read the list of topics that have lost events";
+        let lost = BTreeSet::from_iter(client.rows::<String>(what, sql, &[&slot]).await?);
         Ok(Self {
             marks,
             last_records,
@@ -116,14 +107,6 @@ impl TopicNotes {
         let mut records = self.last_records.clone();
         records.retain(|topic, _| self.marks.contains_key(topic) && offsets.is_intact(topic));
         records
-    }
-}
-
-/// Turns the error `insufficient_privilege` into `None`.
-fn if_allowed<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(e) if e.sqlstate() == Some("42501") => Ok(None),
-        result => result.map(Some),
     }
 }
 
@@ -193,17 +176,12 @@ pub(crate) async fn with_outdated_offsets(
     // A loss that is accepted between the two queries is in both results.
     let lost = TopicNotes::read_all(client, slot).await?.lost;
     let sql = with_keys!(AcceptLostTopicDetail { topic } =>
-        "SELECT detail->>'{topic}', {writer} FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({can_end_loss})",
-        writer = Writer::of_audit_sql(),
+        "SELECT detail->>'{topic}' FROM outbox_tailer.audit a WHERE slot = $1 AND action IN ({can_end_loss}) AND {latest} >= $2",
+        latest = dating::latest("a"),
         can_end_loss = actions_sql(AuditAction::can_end_loss)
     );
     let what = "read the accepted losses from outbox_tailer.audit";
-    let mut accepted: Vec<(Option<String>, Writer)> = client.rows(what, &sql, &[&slot]).await?;
-    if !accepted.is_empty() {
-        let chronology = Chronology::read(client).await?;
-        accepted.retain(|(_, writer)| chronology.latest(writer) >= xid);
-    }
-    let accepted = Vec::from_iter(accepted.into_iter().map(|(topic, _)| topic));
+    let accepted: Vec<Option<String>> = client.rows(what, &sql, &[&slot, &xid.0]).await?;
     if !accepted.contains(&None) {
         topics.retain(|topic| lost.contains(topic) || accepted.contains(&Some(topic.clone())));
     }
@@ -321,103 +299,52 @@ fn backfill_steps(tables: &[String]) -> Vec<Step> {
     tables.iter().map(|table| step(lead, table)).collect()
 }
 
-/// What the current role may do with notes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoteAccess {
-    Denied,
-    Read,
-    Write,
-}
-
-impl NoteAccess {
-    pub(crate) async fn of(client: &impl Query) -> Result<Self> {
-        let sql = "SELECT has_table_privilege(t, 'SELECT'), has_table_privilege(t, 'INSERT') AND has_table_privilege(t, 'DELETE')
-                   FROM (VALUES ('outbox_tailer.watermark')) v (t)";
-        let what = "check the privileges on outbox_tailer.watermark";
-        Ok(match client.one(what, sql, &[]).await? {
-            (true, true) => Self::Write,
-            (true, false) => Self::Read,
-            (false, _) => Self::Denied,
-        })
-    }
-}
-
 /// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
 /// leave only the lower offset.
 pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets) -> Result<()> {
     let lost = Vec::from_iter(new.lost.keys().map(String::as_str));
     record_losses(client, slot, &lost).await?;
-    marks::store_ends(client, slot, new).await
+    marks::store_ends(client, slot, &new.ends).await
 }
 
-/// Replaces the note of an earlier loss, because [`backfilled_tables`] needs the transaction id of
-/// the last one.
+/// Dates an earlier loss anew, because [`backfilled_tables`] needs the last one.
 async fn record_losses(client: &impl Query, slot: &str, topics: &[&str]) -> Result<()> {
     if topics.is_empty() {
         return Ok(());
     }
-    // The worker's role may not update a note. The count makes the DELETE run before the INSERT.
-    let sql = "WITH earlier AS (DELETE FROM outbox_tailer.watermark WHERE slot = ANY ($1) RETURNING 1)
-               INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
-               SELECT unnest($1::text[]), '0/0', '1:1:', 'epoch' WHERE (SELECT count(*) FROM earlier) >= 0
-               ON CONFLICT DO NOTHING";
-    let (what, prefix) = (NoteKind::Lost.what("record"), NoteKind::Lost.prefix(slot));
-    let notes = Vec::from_iter(topics.iter().map(|topic| format!("{prefix}{topic}/")));
-    client.write(&what, sql, &[&notes]).await?;
-    NoteKind::Offset.delete(client, slot, topics).await
+    let sql = format!(
+        "INSERT INTO outbox_tailer.lost_topic (slot, topic) SELECT $1, unnest($2::text[])
+         ON CONFLICT (slot, topic) DO UPDATE SET {DATE_ANEW}"
+    );
+    client.write(RECORD, &sql, &[&slot, &topics]).await?;
+    marks::delete(client, slot, Some(topics)).await
 }
 
-/// Works like [`store`] for a role without [`NoteAccess::Write`].
-pub(crate) async fn store_in_audit(
-    client: &impl Query,
-    slot: &str,
-    new: &UnstoredOffsets,
-) -> Result<()> {
-    let entry = OffsetsDetail {
-        lost: new.lost.keys().cloned().collect(),
-        ends: new.ends.clone(),
-        ..OffsetsDetail::default()
-    };
-    journal::append(client, slot, &entry).await
+async fn delete_losses(client: &impl Query, slot: &str, topics: &[&str]) -> Result<()> {
+    let sql = "DELETE FROM outbox_tailer.lost_topic WHERE slot = $1 AND topic = ANY ($2)";
+    client.write(RECORD, sql, &[&slot, &topics]).await
 }
 
 /// Returns the tables of which a backfill of all rows has finished since a loss of the topic was last
-/// recorded. A role without access to the audit records gets none.
+/// recorded.
 pub(crate) async fn backfilled_tables(
     client: &impl Query,
     slot: &str,
     topic: &str,
 ) -> Result<Vec<String>> {
-    // Neither a note nor the end of a backfill has a time, so their transaction ids are compared. An old
-    // loss can seem newer than it is, which only repeats the advice to backfill.
-    let sql = with_keys!(BackfillDetail { selection, done }, BackfillSelection { tables, topic } =>
-        "WITH loss (xid) AS (
-           SELECT {xid} FROM outbox_tailer.watermark r WHERE slot = $3::text || $2::text || '/'
-           UNION ALL
-           SELECT {xid} FROM outbox_tailer.audit r WHERE {is_journaled})
-         SELECT jsonb_array_elements_text(detail->'{selection}'->'{tables}'), {writer}, (SELECT max(xid) FROM loss)
-         FROM outbox_tailer.audit r
-         WHERE slot = $1 AND action = 'backfill' AND detail->>'{done}' = 'true' AND EXISTS (SELECT FROM loss)
+    let sql = with_keys!(BackfillDetail { selection }, BackfillSelection { tables, topic } =>
+        "SELECT DISTINCT jsonb_array_elements_text(detail->'{selection}'->'{tables}')
+         FROM outbox_tailer.backfill b JOIN outbox_tailer.audit USING (id) JOIN outbox_tailer.lost_topic l ON l.slot = b.slot
+         WHERE b.slot = $1 AND l.topic = $2 AND is_done AND {finished} > {lost}
            AND coalesce(detail->'{selection}'->>'{topic}', $2) = $2
            AND NOT EXISTS (SELECT FROM jsonb_each(detail->'{selection}') criterion
-                           WHERE criterion.key NOT IN ('{tables}', '{topic}') AND criterion.value::text NOT IN ('null', '[]', 'false'))",
-        xid = full_xid("r.xmin"),
-        writer = Writer::of_audit_sql(),
-        is_journaled = journal::is_current_loss_sql(),
+                           WHERE criterion.key NOT IN ('{tables}', '{topic}') AND criterion.value::text NOT IN ('null', '[]', 'false'))
+         ORDER BY 1",
+        finished = dating::exact("b"),
+        lost = dating::latest("l"),
     );
-    let what = "read the backfills from outbox_tailer.audit";
-    let notes = NoteKind::Lost.prefix(slot);
-    let backfills = client.rows(what, &sql, &[&slot, &topic, &notes]).await;
-    let backfills: Vec<(String, Writer, FullXid)> = if_allowed(backfills)?.unwrap_or_default();
-    if backfills.is_empty() {
-        return Ok(Vec::new());
-    }
-    let chronology = Chronology::read(client).await?;
-    let since_loss = backfills
-        .into_iter()
-        .filter(|(_, writer, loss)| chronology.known(writer) > Some(*loss));
-    let tables = BTreeSet::from_iter(since_loss.map(|(table, ..)| table));
-    Ok(Vec::from_iter(tables))
+    let what = "read the finished backfills";
+    client.rows(what, &sql, &[&slot, &topic]).await
 }
 
 /// Deletes the recorded loss and the last records of a topic, and its stored offsets unless
@@ -431,9 +358,9 @@ pub(crate) async fn accept(
     if keep_mark {
         marks::delete_last_records(client, slot, topic).await?;
     } else {
-        NoteKind::Offset.delete(client, slot, &[topic]).await?;
+        marks::delete(client, slot, Some(&[topic])).await?;
     }
-    NoteKind::Lost.delete(client, slot, &[topic]).await
+    delete_losses(client, slot, &[topic]).await
 }
 
 /// Forgets the offsets and losses of topics whose events are all about to be published again.
@@ -443,38 +370,14 @@ pub(crate) async fn forget(
     topics: BTreeSet<String>,
 ) -> Result<()> {
     let names = Vec::from_iter(topics.iter().map(String::as_str));
-    NoteKind::Offset.delete(client, slot, &names).await?;
-    NoteKind::Lost.delete(client, slot, &names).await?;
-    let (ends, lost) = journal::read(client, slot).await?;
-    if !topics
-        .iter()
-        .any(|topic| ends.contains_key(topic) || lost.contains(topic))
-    {
-        return Ok(());
-    }
-    let entry = OffsetsDetail {
-        reset: topics.clone(),
-        accepted: topics,
-        ..OffsetsDetail::default()
-    };
-    journal::append(client, slot, &entry).await
+    marks::delete(client, slot, Some(&names)).await?;
+    delete_losses(client, slot, &names).await
 }
 
 /// Deletes the stored offsets and last records of all topics, because those of another Kafka
 /// cluster cannot be compared with them.
 pub(crate) async fn delete_offsets(client: &impl Query, slot: &str) -> Result<()> {
-    let marks = NoteKind::Offset.read(client, slot).await?;
-    let topics = Vec::from_iter(marks.keys().map(String::as_str));
-    NoteKind::Offset.delete(client, slot, &topics).await?;
-    let (ends, _) = journal::read(client, slot).await?;
-    if ends.is_empty() {
-        return Ok(());
-    }
-    let entry = OffsetsDetail {
-        reset: ends.into_keys().collect(),
-        ..OffsetsDetail::default()
-    };
-    journal::append(client, slot, &entry).await
+    marks::delete(client, slot, None).await
 }
 
 /// Returns whether a worker might have read the stored offsets.

@@ -10,18 +10,19 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 
 use crate::config::PostgresConfig;
-use crate::core::quote::{self, Command, quoted_identifier};
-use crate::core::{Diagnostic, Step, plural::counted_as, step::Role};
+use crate::core::quote::{self, Command};
+use crate::core::{Diagnostic, Step, plural::counted_as};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::postgres::xid::{FullXid, Landmarks, is_older};
+use crate::postgres::xid::is_older;
 use crate::state::audit::{
-    AdoptSlotDetail, AuditAction, BackfillDetail, BackfillSelection, InitDetail,
-    ReleaseNotStreamedDetail, actions_sql, with_keys,
+    AdoptSlotDetail, AuditAction, BackfillDetail, BackfillSelection, InitDetail, actions_sql,
+    with_keys,
 };
 use crate::state::chronology::Chronology;
-use crate::state::milestones;
+use crate::state::dating;
+use crate::state::privileges::{self, RECORD_NOT_STREAMED};
 
 const READ: &str = "read outbox_tailer.not_streamed";
 const UPDATE: &str = "update outbox_tailer.not_streamed";
@@ -33,22 +34,16 @@ pub(crate) fn remedy() -> Step {
         .giving_up("puts them behind newer events and repeats any that the topic has")
 }
 
-/// Returns the step that removes a table's entries, with an audit record that [`count`] subtracts.
-pub(crate) fn release_step(slot: &str, table: u32, name: &str) -> Step {
-    let (slot, action) = (quote::literal(slot), AuditAction::ReleaseNotStreamed.name());
-    let release = Command::sql(
-        &with_keys!(ReleaseNotStreamedDetail { rows_not_streamed } =>
-            "WITH released AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = {slot} AND table_oid = {table}::oid RETURNING 1) \
-             INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', jsonb_build_object('{rows_not_streamed}', -count(*)) FROM released;"
-        ),
-    );
+/// Returns the step that removes a table's entries.
+pub(crate) fn release_step(table: &str) -> Step {
+    let release = Command::tailer("unverified --release --verdict not_streamed")
+        .option("--table", table)
+        .option("--reason", "not needed");
     let lead = format!(
         "to release all never streamed rows of {}, including any that you have not selected, run",
-        quote::text(name)
+        quote::text(table)
     );
-    Step::with(&lead, release)
-        .by(Role::TableOwner)
-        .giving_up("lets prune delete them unpublished, except any that verification lists as missing until `outbox-tailer unverified --release`")
+    Step::with(&lead, release).giving_up("lets prune delete them unpublished")
 }
 
 /// Counting stops here, so that `status` answers in time.
@@ -64,9 +59,9 @@ fn current_records() -> String {
 /// Returns an SQL aggregate for the number of entries that audit records account for. Every action
 /// that changes them has the same key, except a backfill.
 fn audited_count() -> String {
-    with_keys!(InitDetail { rows_not_streamed }, BackfillDetail { selection, published }, BackfillSelection { not_streamed } =>
+    with_keys!(InitDetail { rows_not_streamed }, BackfillDetail { selection }, BackfillSelection { not_streamed } =>
         "coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'{rows_not_streamed}')::bigint
-                           WHEN detail->'{selection}'->>'{not_streamed}' = 'true' THEN -(detail->>'{published}')::bigint END), 0)::bigint"
+                           WHEN detail->'{selection}'->>'{not_streamed}' = 'true' THEN -(SELECT published FROM outbox_tailer.backfill b WHERE b.id = audit.id) END), 0)::bigint"
     )
 }
 
@@ -77,8 +72,6 @@ pub(in crate::state) const KEY_CHARACTERS: usize = 100;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NotStreamedCount {
     pub events: u64,
-    /// Whether the role may read the table.
-    pub is_readable: bool,
     /// False if the number is an estimate from the audit table.
     pub is_exact: bool,
 }
@@ -100,25 +93,18 @@ impl fmt::Display for NotStreamedCount {
 
 /// Counts the events that a slot did not stream.
 ///
-/// The worker's documented grants do not include this table. Without SELECT on it, the result is
-/// the number that the audit table reports as recorded, minus the number that `backfill
-/// --not-streamed` has published.
+/// If they are too many, the result is the number that the audit records report as recorded, minus the number
+/// that `backfill --not-streamed` has published.
 pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<NotStreamedCount> {
-    let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
-    let is_readable: bool = client.one(READ, readable, &[]).await?;
-    let mut events: i64 = 0;
-    if is_readable {
-        let sql = "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
-        events = client.one(READ, sql, &[&slot, &COUNT_MAX]).await?;
-    }
-    let is_exact = is_readable && events < COUNT_MAX;
+    let sql = "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
+    let mut events: i64 = client.one(READ, sql, &[&slot, &COUNT_MAX]).await?;
+    let is_exact = events < COUNT_MAX;
     if !is_exact {
         let sql = format!("SELECT {} {}", audited_count(), current_records());
         events = events.max(client.one(READ, &sql, &[&slot]).await?);
     }
     Ok(NotStreamedCount {
         events: events.unsigned_abs(),
-        is_readable,
         is_exact,
     })
 }
@@ -176,19 +162,13 @@ pub(crate) async fn has_entries(client: &impl Query, slot: &str, tables: &[u32])
 
 /// Fails if this role cannot change the entries, which most recoveries need not do.
 pub(crate) async fn require_writable(client: &impl Query) -> Result<()> {
-    let sql = "SELECT current_user::text, bool_and(has_table_privilege('outbox_tailer.not_streamed', privilege))
-               FROM unnest('{INSERT, UPDATE, DELETE}'::text[]) AS privilege";
-    let (role, is_writable): (String, bool) = client.one(READ, sql, &[]).await?;
-    if is_writable {
-        return Ok(());
-    }
-    let role = quoted_identifier(&role);
-    let grant = format!("GRANT INSERT, UPDATE, DELETE ON outbox_tailer.not_streamed TO {role};");
-    Err(Error::usage(format!(
-        "role {role} lacks the privileges to record the events that stay unpublished"
-    ))
-    .with_hint("name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL")
-    .with_step(Step::with("or run", Command::sql(&grant))))
+    let purpose = "record the events that stay unpublished";
+    let allowed = privileges::require(client, &[&RECORD_NOT_STREAMED], purpose).await;
+    allowed.map_err(|e| {
+        e.with_hint(
+            "or name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL",
+        )
+    })
 }
 
 /// Returns the message that `init` prints when it has recorded `rows` existing rows as not
@@ -252,10 +232,8 @@ pub(crate) struct Entries {
     of_table: String,
     /// The FROM and WHERE clauses for the entries that can name row `r`.
     pub of_row: String,
-    /// The commands that have written the entries. Those of unknown age precede every row.
-    known_writers: Landmarks,
-    /// The same commands, with the newest id that each can have had.
-    latest_writers: Landmarks,
+    /// See [`Chronology::are_copies_recent`].
+    are_copies_recent: bool,
 }
 
 impl Entries {
@@ -282,16 +260,8 @@ impl Entries {
                 false => format!(" AND n.event_key = ANY (ARRAY['', {key}])"), // can use the index
             };
         }
-        let writers = milestones::of_commands(client, slots).await?;
-        let chronology = Chronology::read(client).await?;
-        let known = writers.iter().map(|writer| {
-            let before_all = writer.xmin.before(FullXid::ZERO);
-            chronology.known(writer).unwrap_or(before_all)
-        });
-        let latest = writers.iter().map(|writer| chronology.latest(writer));
         Ok(Some(Entries {
-            known_writers: Landmarks::new(known, chronology.now()),
-            latest_writers: Landmarks::new(latest, chronology.now()),
+            are_copies_recent: Chronology::read(client).await?.are_copies_recent(),
             event: event.clone(),
             of_table,
             of_row,
@@ -301,7 +271,7 @@ impl Entries {
     /// Returns the condition that row `r` existed when entry `n` was written.
     pub(crate) fn existed(&self) -> String {
         let [.., content] = values(&self.event);
-        let after = format!("{} + 1", self.known_writers.widen_sql("n.xmin"));
+        let after = format!("{} + 1", dating::covered_until("n", self.are_copies_recent));
         format!("{} OR n.content = {content}", is_older("r", after))
     }
 
@@ -320,7 +290,7 @@ impl Entries {
         format!(
             "SELECT n.event_id, CASE WHEN starts_with(n.event_key, {prefix}) THEN substr(n.event_key, length({prefix})) ELSE '' END, {}
              FROM outbox_tailer.not_streamed n WHERE {}",
-            self.latest_writers.widen_sql("n.xmin"),
+            dating::latest("n"),
             self.of_table
         )
     }

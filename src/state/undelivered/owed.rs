@@ -11,22 +11,18 @@ use serde::Serialize;
 
 use super::lost_topics::TopicNotes;
 use super::not_streamed::{self, NotStreamedCount};
+use super::skips::is_table_removed;
 use crate::config::Config;
 use crate::core::{plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::state::audit::{
-    AuditAction, OwedCounts, SkipDetail, actions_sql, is_table_removed, with_keys,
-};
+use crate::state::audit::{AuditAction, OwedCounts, actions_sql};
 use crate::state::rows::verification;
 use crate::state::schema;
 
 const READ: &str = "count what the replication slot still owes";
 
 /// What a slot still owes. An event can be in several parts.
-///
-/// A part that the role may not read is empty, so a command that acts on the list must have checked
-/// its privileges.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(into = "OwedCounts")]
 pub(crate) struct Owed {
@@ -84,14 +80,11 @@ impl Owed {
         let mut owed = Self::withheld(client, slot, Some((id, name))).await?;
         let sql = "SELECT count(*) FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = $2::oid";
         owed.not_streamed.events = i64::unsigned_abs(client.one(READ, sql, &[slot, &id]).await?);
-        if is_readable(client, "unverified").await? {
-            let sql = "SELECT verdict, count(*) FROM outbox_tailer.unverified
-                       WHERE split_part(slot, '/', 1) = $1 AND table_oid = $2::oid AND verdict NOT IN ('accounted_for', 'due', 'not_found')
-                       GROUP BY 1";
-            for (verdict, count) in client.rows(READ, sql, &[slot, &id]).await? {
-                owed.unverified_events
-                    .insert(verdict, i64::unsigned_abs(count));
-            }
+        let sql = "SELECT verdict, count(*) FROM outbox_tailer.unverified
+                   WHERE slot = $1 AND table_oid = $2::oid AND verdict NOT IN ('accounted_for', 'due', 'not_found') GROUP BY 1";
+        for (verdict, count) in client.rows(READ, sql, &[slot, &id]).await? {
+            owed.unverified_events
+                .insert(verdict, i64::unsigned_abs(count));
         }
         let remaining = TopicNotes::read(client, config, slot).await?.lost;
         owed.lost_topics = &TopicNotes::read_all(client, slot).await?.lost - &remaining;
@@ -105,18 +98,14 @@ impl Owed {
         source: Option<(u32, &str)>,
     ) -> Result<Self> {
         let (id, name) = source.unzip();
-        let (mut parked, mut kept) = (0, 0);
-        if is_readable(client, "set_aside").await? {
-            let sql = "SELECT count(*) FILTER (WHERE way = 'parked'), count(*) FILTER (WHERE way = 'dead_letter' AND message IS NOT NULL)
-                       FROM outbox_tailer.set_aside
-                       WHERE slot = $1 AND wanted IS DISTINCT FROM 'give_up' AND coalesce(table_oid::oid = $2, true)";
-            (parked, kept) = client.one(READ, sql, &[&slot, &id]).await?;
-        }
-        // An event can be skipped twice. The audit records outlast `drop` and `handback`, which end the list.
-        let sql = with_keys!(SkipDetail { table, event_id, key, commit_lsn, ordinal, undone } =>
-            "SELECT count(DISTINCT (detail->'{table}', detail->'{event_id}', detail->'{key}', detail->'{commit_lsn}', detail->'{ordinal}'))
-             FROM outbox_tailer.audit a
-             WHERE slot = $1 AND action = 'skip' AND NOT detail ? '{undone}' AND coalesce(detail->>'{table}' = $2, true) AND NOT {is_table_removed}
+        let sql = "SELECT count(*) FILTER (WHERE way = 'parked'), count(*) FILTER (WHERE way = 'dead_letter' AND has_copy)
+                   FROM outbox_tailer.set_aside
+                   WHERE slot = $1 AND wanted IS DISTINCT FROM 'give_up' AND coalesce(table_oid::oid = $2, true)";
+        let (parked, kept) = client.one(READ, sql, &[&slot, &id]).await?;
+        // An event can be skipped twice. Skips outlast `drop` and `handback`, which end the list.
+        let sql = format!(
+            "SELECT count(DISTINCT (table_name, event_id, key, commit_lsn, ordinal)) FROM outbox_tailer.skip s
+             WHERE slot = $1 AND undone_at IS NULL AND released_at IS NULL AND coalesce(table_name = $2, true) AND NOT {is_table_removed}
                AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends_stream}))",
             is_table_removed = is_table_removed(),
             ends_stream = actions_sql(AuditAction::ends_stream)
@@ -168,10 +157,4 @@ impl fmt::Display for Owed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.parts().join(", "))
     }
-}
-
-/// Returns whether the role may read one of the worker's tables.
-pub(in crate::state) async fn is_readable(client: &impl Query, table: &str) -> Result<bool> {
-    let sql = "SELECT has_table_privilege('outbox_tailer.' || $1, 'SELECT')";
-    client.one(READ, sql, &[&table]).await
 }

@@ -5,12 +5,12 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::{Client, Row, types::Json};
 
-use super::quarantine;
 use crate::core::pgoutput::{Column, Message, Value, decode, encode, texts};
 use crate::core::{outbox_config::Outbox, outbox_event::ColumnName, quote};
 use crate::error::{Error, Result};
 use crate::postgres::{Query, apply, encoding::storable, from_row, query::Params};
 use crate::state::audit::SkipDetail;
+use crate::state::dating::DATE_ANEW;
 
 const READ: &str = "read the parked events";
 const REQUEST: &str = "record the request to retry or skip parked events";
@@ -141,8 +141,8 @@ pub(crate) struct ParkedStore<'a> {
 impl ParkedStore<'_> {
     /// Extends each request to the events that were parked behind its key after it was made.
     pub(crate) async fn extend_requests(&self) -> Result<()> {
-        let sql = "UPDATE outbox_tailer.set_aside SET wanted = 'retry' WHERE wanted IS NULL AND way = 'parked' AND (table_oid, key) IN
-                     (SELECT table_oid, key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND wanted IS NOT NULL)";
+        let sql = &format!("UPDATE outbox_tailer.set_aside SET wanted = 'retry', {DATE_ANEW} WHERE wanted IS NULL AND way = 'parked' AND (table_oid, key) IN
+                     (SELECT table_oid, key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND wanted IS NOT NULL)");
         self.change(sql, &[]).await.map(drop)
     }
 
@@ -251,9 +251,9 @@ impl ParkedStore<'_> {
     /// operator skipped one of them during the retry, the request remains.
     pub(crate) async fn keep_parked(&self, ids: &[i64], why: &str) -> Result<()> {
         // If the statement waits for a row's lock, only the condition on that row sees the new version.
-        let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
+        let sql = &format!("UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END, {DATE_ANEW}
                    WHERE id = ANY ($3) AND wanted IS DISTINCT FROM 'give_up'
-                     AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
+                     AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')");
         let why = storable(self.client, why).await?;
         self.change(sql, &[&ids, &why]).await.map(drop)
     }
@@ -345,13 +345,13 @@ const TABLE_NAME_SQL: &str = "coalesce(
 /// Returns the parked events and the dead letters that are still recorded, oldest first.
 pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<QuarantineEntry>> {
     let sql = format!(
-        "SELECT id AS row_id, event_id, {TABLE_NAME_SQL} AS \"table\", key, way, why, message IS NOT NULL AS kept,
+        "SELECT id AS row_id, event_id, {TABLE_NAME_SQL} AS \"table\", key, way, why, has_copy AS kept,
                 coalesce(encode(key, 'escape'), '') AS escaped_key, wanted IS NOT DISTINCT FROM 'give_up' AS is_given_up,
                 to_char(committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') AS committed_at, bytes,
                 wanted IS NOT NULL AS asked_for, extract(epoch FROM now() - committed_at)::float8 AS age_seconds
          FROM outbox_tailer.set_aside a WHERE slot = $1 AND way <> 'refused' ORDER BY id"
     );
-    quarantine::select(client, &sql, &[&slot]).await
+    client.rows(READ, &sql, &[&slot]).await
 }
 
 /// Asks the worker to retry the parked events of a key, or of all keys. Returns the number of
@@ -365,8 +365,8 @@ pub(crate) async fn retry(client: &impl Query, slot: &str, key: Option<&str>) ->
         Some(key) => Some(storable(client, key).await?),
         None => None,
     };
-    let sql = "UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry')
-               WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = ANY ($3) OR event_id = $2)";
+    let sql = &format!("UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry'), {DATE_ANEW}
+               WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = ANY ($3) OR event_id = $2)");
     client.run(REQUEST, sql, &[&slot, &key, &keys]).await
 }
 
@@ -378,7 +378,7 @@ pub(crate) async fn find(client: &impl Query, slot: &str, event_id: &str) -> Res
     let meant = format!(
         "SELECT min(a.id), with_key FROM outbox_tailer.set_aside a,
            LATERAL (SELECT {TABLE_NAME_SQL} || '/' || a.event_id) t (name), concat(name, '/', encode(a.key, 'escape')) with_key
-         WHERE a.slot = $1 AND a.message IS NOT NULL AND $2 IN (a.event_id, name, with_key) GROUP BY 2 ORDER BY 1"
+         WHERE a.slot = $1 AND a.has_copy AND $2 IN (a.event_id, name, with_key) GROUP BY 2 ORDER BY 1"
     );
     let meant: Vec<(i64, String)> = client.rows(REQUEST, &meant, &[&slot, &event_id]).await?;
     match meant[..] {
@@ -406,7 +406,7 @@ pub(crate) async fn request_skips(
     let is_meant = "id IN (SELECT unnest($2::bigint[]))";
     let sql = format!(
         "WITH requested AS (
-           UPDATE outbox_tailer.set_aside SET wanted = CASE WHEN {is_meant} THEN 'give_up' ELSE coalesce(wanted, 'retry') END
+           UPDATE outbox_tailer.set_aside SET wanted = CASE WHEN {is_meant} THEN 'give_up' ELSE coalesce(wanted, 'retry') END, {DATE_ANEW}
            WHERE slot = $1 AND ({is_meant} OR way = 'parked' AND (table_oid::oid, key) IN
              (SELECT table_oid::oid, key FROM outbox_tailer.set_aside WHERE id = ANY ($2)))
            RETURNING id, slot, table_oid, event_id, key, commit_lsn, ordinal, why, {is_meant} AS is_meant)

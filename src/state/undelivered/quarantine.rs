@@ -9,38 +9,25 @@ use crate::core::{EventPosition, Lsn, UnpublishableEvent};
 use crate::error::Result;
 use crate::postgres::encoding::{is_untranslatable, storable};
 use crate::postgres::time::postgres_micros;
-use crate::postgres::{CouldNot, FromRow, Query, copy::BinaryCopy, query::Params};
+use crate::postgres::{CouldNot, Query, copy::BinaryCopy};
+use crate::state::dating::DATE_ANEW;
 use crate::state::schema::SETUP_KEY;
 
 const READ: &str = "read outbox_tailer.set_aside";
 const WRITE: &str = "write to outbox_tailer.set_aside";
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// Returns whether the table has no page, and so no row in any snapshot taken before this call.
+/// The session or the recovery that has staged a row.
 ///
-/// The table holds payloads, so a command's role need not be allowed to read it while it is unused.
-pub(crate) async fn is_unused(client: &impl Query) -> Result<bool> {
-    let sql = "SELECT pg_relation_size('outbox_tailer.set_aside') = 0";
-    client.one(READ, sql, &[]).await
-}
-
-/// Fails unless the role may use the table as a worker does. A session needs it only after it has
-/// taken over the position row, which a worker that cannot stream must not do.
-pub(crate) async fn require_access(client: &impl Query) -> Result<()> {
-    let sql = "DELETE FROM outbox_tailer.set_aside WHERE id IS NULL AND false";
-    client.script(WRITE, sql).await
-}
-
-/// Runs a query on the table, or returns no rows if that [`is_unused`].
-pub(in crate::state) async fn select<T: FromRow>(
-    client: &impl Query,
-    sql: &str,
-    params: Params<'_>,
-) -> Result<Vec<T>> {
-    if is_unused(client).await? {
-        return Ok(Vec::new());
-    }
-    client.rows(READ, sql, params).await
+/// A transaction can quarantine more events than fit in memory, and the position cannot move before its
+/// commit. So the rows are first stored without a slot, where no query for one sees them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum StagedBy {
+    /// The session with this epoch, which assigns them with [`adopt_sql`].
+    Worker(i64),
+    /// The recovery that began at this time, which assigns them with [`adopt`]. The server can still complete a
+    /// statement of an earlier one that was killed.
+    Recovery(SystemTime),
 }
 
 /// Loads the slot's quarantine before a session streams. No other process may move the position
@@ -60,7 +47,7 @@ pub(crate) async fn read_replacing(
     let sql = "SELECT table_oid::oid, way, key, bytes, commit_lsn, ordinal, event_id, coalesce(why, '') AS why, committed_at
                FROM outbox_tailer.set_aside
                WHERE slot = $1 AND (way <> 'dead_letter' OR committed_at > now() - interval '1 day') ORDER BY id";
-    for row in select::<Row>(client, sql, &[&slot]).await? {
+    for row in client.rows::<Row>(READ, sql, &[&slot]).await? {
         let number = |column| i64::unsigned_abs(row.get(column));
         match row.get("way") {
             "parked" => {
@@ -95,7 +82,7 @@ pub(crate) async fn replaced_tables(client: &impl Query, slot: &str) -> Result<B
                WHERE recorded NOT IN (SELECT successor FROM named)
                  AND recorded IN (SELECT table_oid::oid FROM outbox_tailer.set_aside WHERE slot = $1)";
     Ok(BTreeMap::from_iter(
-        select::<(u32, u32)>(client, sql, &[&slot]).await?,
+        client.rows::<(u32, u32)>(READ, sql, &[&slot]).await?,
     ))
 }
 
@@ -105,7 +92,9 @@ pub(in crate::state) async fn follow_replaced_tables(
     client: &impl Query,
     slot: &str,
 ) -> Result<()> {
-    let sql = "UPDATE outbox_tailer.set_aside SET table_oid = $3::oid WHERE slot = $1 AND table_oid = $2::oid";
+    let sql = &format!(
+        "UPDATE outbox_tailer.set_aside SET table_oid = $3::oid, {DATE_ANEW} WHERE slot = $1 AND table_oid = $2::oid"
+    );
     for (replaced, successor) in replaced_tables(client, slot).await? {
         client
             .write(WRITE, sql, &[&slot, &replaced, &successor])
@@ -123,17 +112,14 @@ pub(crate) async fn last_stored_lsn(
     slot: &str,
     position: Lsn,
 ) -> Result<Option<Lsn>> {
-    let sql = "SELECT max(commit_lsn) FROM outbox_tailer.set_aside WHERE slot = $1 AND message IS NOT NULL AND commit_lsn < $2";
-    Ok(select(client, sql, &[&slot, &position])
-        .await?
-        .pop()
-        .flatten())
+    let sql = "SELECT max(commit_lsn) FROM outbox_tailer.set_aside WHERE slot = $1 AND has_copy AND commit_lsn < $2";
+    client.one(READ, sql, &[&slot, &position]).await
 }
 
 /// Returns the number of parked events.
 pub(crate) async fn count_parked(client: &impl Query, slot: &str) -> Result<i64> {
     let sql = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'";
-    Ok(select(client, sql, &[&slot]).await?.pop().unwrap_or(0))
+    client.one(READ, sql, &[&slot]).await
 }
 
 /// Returns the OIDs of the tables that have parked events.
@@ -155,26 +141,28 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
     sizes.take_while(fits).count().max(1)
 }
 
-/// Inserts events in their order, with several statements if they are large.
-pub(crate) async fn insert(
+/// Stages events in their order, with several statements if they are large.
+pub(crate) async fn stage(
     client: &impl Query,
     slot: &str,
+    by: StagedBy,
     mut quarantine: &[Arc<QuarantinedEvent>],
 ) -> Result<()> {
     while !quarantine.is_empty() {
-        quarantine = &quarantine[insert_batch(client, slot, quarantine).await?..];
+        quarantine = &quarantine[stage_batch(client, slot, by, quarantine).await?..];
     }
     Ok(())
 }
 
-/// Inserts as many of the events as fit into one statement, and returns their number.
-pub(crate) async fn insert_batch(
+/// Stages as many of the events as fit into one statement, and returns their number.
+pub(crate) async fn stage_batch(
     client: &impl Query,
     slot: &str,
+    by: StagedBy,
     quarantine: &[Arc<QuarantinedEvent>],
 ) -> Result<usize> {
     let batch = &quarantine[..batch_len(quarantine.iter().map(|quarantined| quarantined.bytes))];
-    match insert_all(client, slot, batch).await {
+    match insert_all(client, slot, by, batch).await {
         Err(e) if is_untranslatable(&e) => {}
         inserted => return inserted,
     }
@@ -186,7 +174,7 @@ pub(crate) async fn insert_batch(
         }
         escaped.push(Arc::new(event));
     }
-    insert_all(client, slot, &escaped).await
+    insert_all(client, slot, by, &escaped).await
 }
 
 /// Replaces NUL, which PostgreSQL's text cannot hold.
@@ -198,11 +186,16 @@ fn text(text: &str) -> String {
 async fn insert_all(
     client: &impl Query,
     slot: &str,
+    by: StagedBy,
     batch: &[Arc<QuarantinedEvent>],
 ) -> Result<usize> {
     let sql = "COPY outbox_tailer.set_aside
-                 (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
+                 (staged_for, staged_epoch, staged_recovery, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
                FROM STDIN (FORMAT binary)";
+    let (epoch, recovery) = match by {
+        StagedBy::Worker(epoch) => (Some(epoch.to_be_bytes()), None),
+        StagedBy::Recovery(began) => (None, Some(postgres_micros(began).to_be_bytes())),
+    };
     let mut copy = BinaryCopy::start(client, sql).await.could_not(WRITE)?;
     for event in batch {
         let (id, why) = (text(&event.event_id), event.why.as_deref().map(text));
@@ -213,6 +206,8 @@ async fn insert_all(
         let messages = event.messages.as_ref();
         copy.write(&[
             Some(slot.as_bytes()),
+            epoch.as_ref().map(|bytes| &bytes[..]),
+            recovery.as_ref().map(|bytes| &bytes[..]),
             Some(&event.table.to_be_bytes()),
             Some(id.as_bytes()),
             event.key.as_deref(),
@@ -232,55 +227,50 @@ async fn insert_all(
     Ok(batch.len())
 }
 
-/// Returns the value of column `slot` in the rows that a session has staged.
-///
-/// A transaction can quarantine more events than fit in memory, and the position cannot move before
-/// its commit. So rows are staged under a name that no slot can have (PostgreSQL manual,
-/// "Replication Slots": no `/`), where no query of any release sees them. [`ADOPT_SQL`] later
-/// assigns them to the slot.
-pub(crate) fn staging_name(slot: &str, epoch: i64) -> String {
-    format!("{slot}/{epoch}")
-}
-
 /// Deletes what earlier sessions and recoveries of slot `$1` have staged. The test of epoch `$2` protects the rows of a newer
 /// session. A running recovery holds the lock that serializes setup commands, which protects its rows.
 pub(crate) fn discard_staged_sql() -> String {
     format!(
         "DELETE FROM outbox_tailer.set_aside
-WHERE EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)
-  AND CASE WHEN starts_with(slot, $1 || '/recovery/')
-    THEN pg_try_advisory_xact_lock_shared({SETUP_KEY})
-    ELSE starts_with(slot, $1 || '/') END"
+WHERE staged_for = $1 AND EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)
+  AND CASE WHEN staged_for = $1 AND staged_recovery IS NOT NULL THEN pg_try_advisory_xact_lock_shared({SETUP_KEY}) ELSE true END"
     )
-}
-
-/// Works like [`staging_name`], for a recovery that starts now. Each run has its own name, because
-/// the server can still complete a statement of a killed one.
-pub(crate) fn recovery_staging_name(slot: &str) -> String {
-    format!("{slot}/recovery/{}", postgres_micros(SystemTime::now()))
 }
 
 /// Deletes what earlier recoveries have staged. The caller must hold the lock that serializes setup
 /// commands.
 pub(crate) async fn discard_earlier_recoveries(client: &impl Query, slot: &str) -> Result<()> {
-    let sql = "DELETE FROM outbox_tailer.set_aside WHERE starts_with(slot, $1 || '/recovery/')";
+    let sql =
+        "DELETE FROM outbox_tailer.set_aside WHERE staged_for = $1 AND staged_recovery IS NOT NULL";
     client.write(WRITE, sql, &[&slot]).await
 }
 
-/// Assigns the rows that are staged as `name` to the slot, and returns their number.
-pub(crate) async fn adopt(client: &impl Query, name: &str, slot: &str) -> Result<u64> {
-    let sql = "UPDATE outbox_tailer.set_aside SET slot = $2 WHERE slot = $1";
-    client.run(WRITE, sql, &[&name, &slot]).await
+/// The assignments that give a staged row to its slot.
+const ASSIGN: &str =
+    "slot = staged_for, staged_for = NULL, staged_epoch = NULL, staged_recovery = NULL";
+
+/// Assigns the rows of the recovery that `began` at this time to the slot, and returns their number.
+pub(crate) async fn adopt(client: &impl Query, slot: &str, began: SystemTime) -> Result<u64> {
+    let sql = format!(
+        "UPDATE outbox_tailer.set_aside SET {ASSIGN}, {DATE_ANEW} WHERE staged_for = $1 AND staged_recovery = $2"
+    );
+    client.run(WRITE, &sql, &[&slot, &began]).await
 }
 
-/// Part of the statement that moves the position: if `moved` has a row, adopts the rows that are staged as `$10` and precede the
-/// new position `$7`.
-pub(crate) const ADOPT_SQL: &str = ",
-adopted AS (UPDATE outbox_tailer.set_aside a SET slot = $4 FROM moved WHERE a.slot = $10 AND a.commit_lsn < $7),
+/// Returns a part of the statement that moves the position of slot `$4`. If `moved` has a row, it assigns the rows
+/// that epoch `$5` has staged and that precede the new position `$7`.
+pub(crate) fn adopt_sql() -> String {
+    format!(
+        ",
+adopted AS (
+  UPDATE outbox_tailer.set_aside a SET {ASSIGN}, {DATE_ANEW} FROM moved
+  WHERE a.staged_for = $4 AND a.staged_epoch = $5 AND a.commit_lsn < $7),
 forgotten AS (
   DELETE FROM outbox_tailer.set_aside a USING moved
   WHERE a.slot = $4 AND a.commit_lsn < $7
-    AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
+    AND (a.way = 'refused' OR a.way = 'dead_letter' AND NOT a.has_copy AND a.committed_at < now() - interval '30 days'))"
+    )
+}
 
 /// Records that the broker rejected an event, so that the next session quarantines it.
 pub(crate) async fn record_rejection(

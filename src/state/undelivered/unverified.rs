@@ -3,20 +3,19 @@
 //!
 //! An event that is parked or was not streamed is listed too, so that it is verified once it has
 //! been published. It needs no operator meanwhile.
-//!
-//! The argument `slot` is a [`VerificationRow::name`](verification::VerificationRow::name).
 
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
-use super::not_streamed::Entries;
+use super::not_streamed::{Entries, KEY_CHARACTERS};
 use crate::config::TableConfig;
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
-use crate::postgres::xid::{FullXid, full_xid};
-use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
+use crate::postgres::xid::FullXid;
+use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row, query::Params};
+use crate::state::dating::{self, DATE_ANEW};
 use crate::state::rows::verification;
 
 const ACCESS: &str = "access outbox_tailer.unverified";
@@ -42,6 +41,25 @@ pub(crate) struct UnverifiedEvent {
     pub reason: Option<String>,
 }
 
+impl UnverifiedEvent {
+    /// Runs a query for events whose column `count` has their number. Returns that, and the first `limit` of them.
+    pub(super) async fn first(
+        client: &impl Query,
+        sql: &str,
+        params: Params<'_>,
+        limit: u32,
+    ) -> Result<(u64, Vec<Self>)> {
+        let sql = format!("{sql} LIMIT {}", limit.max(1));
+        let what = "read or release the unverified events";
+        let rows: Vec<Row> = client.rows(what, &sql, params).await?;
+        let count = rows
+            .first()
+            .map_or(0, |row| i64::unsigned_abs(row.get("count")));
+        let events = rows.into_iter().take(limit as usize).map(Self::from_row);
+        Ok((count, events.collect::<SqlResult<_>>().could_not(what)?))
+    }
+}
+
 /// The entries that a pass compares again.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Recheck {
@@ -63,7 +81,7 @@ impl Recheck {
             }
             Recheck::Missing => "u.verdict = 'missing'".to_owned(),
             Recheck::MissingSince(xid) => {
-                format!("u.verdict = 'missing' AND {} >= {xid}", full_xid("u.xmin"))
+                format!("u.verdict = 'missing' AND {} >= {xid}", dating::latest("u"))
             }
         }
     }
@@ -156,18 +174,16 @@ pub(crate) async fn release_incomparable(client: &impl Query, slot: &str) -> Res
 
 /// Marks the events that are no longer parked or recorded as not streamed.
 pub(crate) async fn mark_due(client: &impl Query, slot: &str) -> Result<()> {
-    let mut sources = vec![("not_streamed", "not_streamed", "true")];
-    // A role needs no privilege on `set_aside` until that has rows.
-    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.unverified WHERE slot = $1 AND reason = 'parked')";
-    if client.one(ACCESS, sql, &[&slot]).await? {
-        sources.push(("parked", "set_aside", "t.way = 'parked'"));
-    }
+    let sources = [
+        ("not_streamed", "not_streamed", "true"),
+        ("parked", "set_aside", "t.way = 'parked'"),
+    ];
     for (reason, table, condition) in sources {
         let sql = format!(
-            "UPDATE outbox_tailer.unverified u SET verdict = 'due'
+            "UPDATE outbox_tailer.unverified u SET verdict = 'due', {DATE_ANEW}
              WHERE u.slot = $1 AND u.verdict = 'accounted_for' AND u.reason = '{reason}' AND NOT EXISTS (
                SELECT FROM outbox_tailer.{table} t
-               WHERE t.slot = split_part($1, '/', 1) AND t.table_oid = u.table_oid AND t.event_id = u.event_id AND {condition})"
+               WHERE t.slot = $1 AND t.table_oid = u.table_oid AND t.event_id = u.event_id AND {condition})"
         );
         client.run(ACCESS, &sql, &[&slot]).await?;
     }
@@ -192,14 +208,13 @@ pub(crate) async fn mark_due_by_key(
     // The listed id and key stand in for the row's.
     let mut event = EventSql::read(client, table, oid).await?;
     [event.id, event.id_type, event.key] = ["u.event_id", "text", "u.key"].map(String::from);
-    let slot_name = slot.split_once('/').map_or(slot, |(name, _)| name);
-    let entries = Entries::read(client, &[slot_name], &event).await?;
+    let entries = Entries::read(client, &[slot], &event).await?;
     let Some(Entries { of_row, .. }) = entries.filter(|_| !event.is_id_unique) else {
         return Ok(());
     };
     // For EXISTS, the planner might compare all entries of an id with each other.
     let sql = format!(
-        "UPDATE outbox_tailer.unverified u SET verdict = 'due' WHERE {is_waiting} AND (SELECT count(*) {of_row}) = 0"
+        "UPDATE outbox_tailer.unverified u SET verdict = 'due', {DATE_ANEW} WHERE {is_waiting} AND (SELECT count(*) {of_row}) = 0"
     );
     client.write(ACCESS, &sql, &[&slot]).await
 }
@@ -229,11 +244,11 @@ pub(crate) async fn store(
         return Ok(());
     }
     // Several rows can have the same id and key, but one statement must not update an entry twice.
-    let sql = "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, reason)
+    let sql = &format!("INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, reason)
                SELECT DISTINCT ON (e.table_oid, e.id, e.key) $1::text, e.*
                FROM unnest($2::oid[], $3::text[], $4::text[], $5::text[], $6::text[]) e (table_oid, id, key, verdict, reason)
                ORDER BY e.table_oid, e.id, e.key, e.verdict DESC
-               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason";
+               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason, {DATE_ANEW}");
     let (tables, ids, keys) = identities(events);
     let verdicts = Vec::from_iter(events.iter().map(|event| &*event.verdict));
     let reasons = Vec::from_iter(events.iter().map(|event| event.reason.as_deref()));
@@ -274,7 +289,7 @@ pub(crate) async fn delete_all(
 /// Copies the numbers of events that need an operator to the slot's row in `outbox_tailer.verification`.
 pub(crate) async fn recount(client: &impl Query, slot: &str) -> Result<()> {
     let sql = format!(
-        "UPDATE outbox_tailer.verification SET {}, unverified_events = (
+        "UPDATE outbox_tailer.verification v SET {}, unverified_events = (
            SELECT coalesce(jsonb_object_agg(verdict, count), '{{}}') FROM (
              SELECT u.verdict, count(*) FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {IS_PROBLEM} GROUP BY 1) counts)
          WHERE slot = $1",
@@ -283,17 +298,18 @@ pub(crate) async fn recount(client: &impl Query, slot: &str) -> Result<()> {
     client.write(ACCESS, &sql, &[&slot]).await
 }
 
-/// Selects among the events that need an operator. An empty list selects all.
+/// Selects among the events that `unverified` lists. An empty list selects all.
 #[derive(Default)]
 pub(crate) struct UnverifiedFilter<'a> {
-    pub tables: &'a [u32],
+    /// The OID and the name of a table.
+    pub table: Option<(u32, &'a str)>,
     pub ids: &'a [String],
     /// Verdicts and reasons.
     pub verdicts: &'a [String],
 }
 
 impl UnverifiedFilter<'_> {
-    /// Returns the number of selected events, and the first `limit` of them.
+    /// Returns the number of selected events that need an operator, and the first `limit` of them.
     ///
     /// `release` deletes their entries, so that `prune` may delete their rows. Call [`recount`] in the same transaction.
     pub(crate) async fn select(
@@ -311,28 +327,48 @@ impl UnverifiedFilter<'_> {
         let sql = format!(
             r#"WITH selected AS (
                  {verb} FROM outbox_tailer.unverified u
-                 WHERE {IS_PROBLEM} AND slot = $1 AND (cardinality($2::oid[]) = 0 OR table_oid = ANY ($2))
+                 WHERE {IS_PROBLEM} AND slot = $1 AND coalesce(table_oid = $2::oid, true)
                    AND (cardinality($3::text[]) = 0 OR event_id = ANY ($3))
                    AND (cardinality($4::text[]) = 0 OR verdict = ANY ($4) OR reason = ANY ($4)) {returning})
                SELECT (SELECT count(*) FROM selected), table_oid::oid, table_oid::text AS "table", event_id AS id, key, verdict, reason
-               FROM selected ORDER BY selected.id LIMIT {}"#,
-            limit.max(1)
+               FROM selected ORDER BY selected.id"#
         );
-        let rows: Vec<Row> = client
-            .rows(
-                ACCESS,
-                &sql,
-                &[&slot, &self.tables, &self.ids, &self.verdicts],
-            )
-            .await?;
-        let count = rows
-            .first()
-            .map_or(0, |row| i64::unsigned_abs(row.get("count")));
-        let events: SqlResult<_> = rows
-            .into_iter()
-            .take(limit as usize)
-            .map(FromRow::from_row)
-            .collect();
-        Ok((count, events.could_not(ACCESS)?))
+        let table = self.table.map(|(oid, _)| oid);
+        let params: Params = &[&slot, &table, &self.ids, &self.verdicts];
+        UnverifiedEvent::first(client, &sql, params, limit).await
+    }
+
+    /// Works like [`Self::select`] for the rows that were never streamed. Their keys are cut, and are empty if any
+    /// key matches.
+    ///
+    /// `release` also deletes their entries in this table, which would have a pass find them missing.
+    pub(crate) async fn select_not_streamed(
+        &self,
+        client: &impl Query,
+        slot: &str,
+        limit: u32,
+        release: bool,
+    ) -> Result<(u64, Vec<UnverifiedEvent>)> {
+        let columns = "table_oid, event_id, substr(event_key, strpos(event_key, '=') + 1) AS key";
+        let rows = "FROM outbox_tailer.not_streamed
+                    WHERE slot = $1 AND coalesce(table_oid = $2::oid, true) AND (cardinality($3::text[]) = 0 OR event_id = ANY ($3))";
+        let selected = match release {
+            false => format!("selected AS NOT MATERIALIZED (SELECT {columns} {rows})"),
+            true => format!(
+                "selected AS (DELETE {rows} RETURNING {columns}),
+                 unlisted AS (
+                   DELETE FROM outbox_tailer.unverified u USING selected s
+                   WHERE u.slot = $1 AND u.table_oid = s.table_oid AND u.id_hash = hashtextextended(s.event_id, 0)
+                     AND u.verdict = 'accounted_for' AND u.reason = 'not_streamed' AND s.key IN ('', left(u.key, {KEY_CHARACTERS})))"
+            ),
+        };
+        let sql = format!(
+            r#"WITH {selected}
+               SELECT (SELECT count(*) FROM selected), table_oid::oid, table_oid::text AS "table", event_id AS id, key,
+                      'accounted_for' AS verdict, 'not_streamed' AS reason
+               FROM selected ORDER BY selected.table_oid, event_id"#
+        );
+        let table = self.table.map(|(oid, _)| oid);
+        UnverifiedEvent::first(client, &sql, &[&slot, &table, &self.ids], limit).await
     }
 }

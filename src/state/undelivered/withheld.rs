@@ -2,11 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::quarantine;
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{SkipDetail, with_keys};
 
 const READ: &str = "read the skipped, parked and dead-lettered events";
 
@@ -38,21 +36,16 @@ pub(crate) async fn read(
     oid: u32,
     replaced: Option<u32>,
 ) -> Result<Vec<WithheldEntry>> {
-    let sql = "SELECT event_id AS id, key, false AS is_record_key, commit_lsn, ordinal, CASE WHEN message IS NOT NULL THEN a.id END AS copy,
+    let sql = "SELECT event_id AS id, key, false AS is_record_key, commit_lsn, ordinal, CASE WHEN has_copy THEN a.id END AS copy,
                       way = 'dead_letter' AS is_dead_letter, false AS skips_all, table_oid::oid <> $2 AS is_of_replaced_table
                FROM outbox_tailer.set_aside a WHERE slot = $1 AND table_oid::oid IN ($2, $3) AND way <> 'refused' ORDER BY a.id";
-    let mut entries: Vec<WithheldEntry> =
-        quarantine::select(client, sql, &[&slot, &oid, &replaced]).await?;
-    let sql = &with_keys!(SkipDetail { event_id, key, commit_lsn, ordinal, reason, undone, table } =>
-        "SELECT detail->>'{event_id}' AS id, convert_to(detail->>'{key}', 'UTF8') AS key, detail->>'{commit_lsn}' IS DISTINCT FROM '0/0' AS is_record_key,
-                coalesce(detail->>'{commit_lsn}', '0/0')::pg_lsn AS commit_lsn, coalesce((detail->>'{ordinal}')::bigint, 0) AS ordinal,
-                NULL::bigint AS copy, false AS is_dead_letter, detail->>'{reason}' IS NOT DISTINCT FROM $3 AS skips_all, false AS is_of_replaced_table
-         FROM outbox_tailer.audit
-         WHERE slot = $1 AND action = 'skip' AND NOT detail ? '{undone}' AND detail->>'{table}' = $2 AND detail->>'{event_id}' IS NOT NULL"
-    );
+    let mut entries: Vec<WithheldEntry> = client.rows(READ, sql, &[&slot, &oid, &replaced]).await?;
+    let sql = "SELECT event_id AS id, convert_to(key, 'UTF8') AS key, commit_lsn IS NOT NULL AS is_record_key, coalesce(commit_lsn, '0/0') AS commit_lsn,
+                      ordinal, NULL::bigint AS copy, false AS is_dead_letter, covers_all_rows AS skips_all, false AS is_of_replaced_table
+               FROM outbox_tailer.skip s WHERE slot = $1 AND undone_at IS NULL AND table_name = $2 ORDER BY s.id";
     entries.extend(
         client
-            .rows::<WithheldEntry>(READ, sql, &[&slot, &name, &SkipDetail::BY_RECOVER])
+            .rows::<WithheldEntry>(READ, sql, &[&slot, &name])
             .await?,
     );
     // An event can be skipped twice, or be given up and still be parked.

@@ -12,7 +12,6 @@ use crate::kafka::admin::cluster::retention;
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, selection::Selection};
 use crate::postgres::{self, Query, SqlSession};
 use crate::state::audit::Destinations;
-use crate::state::rows::verification;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::not_streamed;
@@ -118,9 +117,7 @@ impl Stream {
         let mut tables = Vec::new();
         for table in &self.config.tables {
             let oid = self.row.table_oid(&table.name())?;
-            // The worker's role might not be allowed to read the entries.
-            let has_entries = not_streamed::has_entries(client, slot, &[oid]).await;
-            if has_entries.unwrap_or(true) {
+            if not_streamed::has_entries(client, slot, &[oid]).await? {
                 tables.push(table);
             }
         }
@@ -129,15 +126,12 @@ impl Stream {
 
     async fn of_listed(&self) -> Result<Option<Obstacle>> {
         let (client, config) = (&self.sql.client, &self.config);
-        let Some(list) = verification::read(client, &config.postgres.slot).await? else {
-            return Ok(None);
-        };
         let repairable = UnverifiedFilter {
             verdicts: &["missing", "different", "cannot_tell"].map(String::from),
             ..UnverifiedFilter::default()
         };
         let (count, events) = repairable
-            .select(client, &list.name, EVENTS_MAX, false)
+            .select(client, &config.postgres.slot, EVENTS_MAX, false)
             .await?;
         let mut by_table = Vec::new();
         let mut with_missing = Vec::new();
@@ -168,7 +162,7 @@ impl Stream {
         }
 
         let mut may_have_rows = count == 0 || count > events.len() as u64;
-        let entries = ListedEvents::read(client, config, &list.name).await?;
+        let entries = ListedEvents::read(client, config).await?;
         let mut has_partitions = false;
         for (table, oid, listed) in by_table {
             let sql = "SELECT relkind = 'p' FROM pg_class WHERE oid = $1";

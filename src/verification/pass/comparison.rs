@@ -22,7 +22,6 @@ use crate::outbox::topic::Offsets;
 use crate::postgres::time::now_ms;
 use crate::postgres::xid::FullXid;
 use crate::state::audit::Destinations;
-use crate::state::chronology::Chronology;
 use crate::state::milestones;
 use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
@@ -78,8 +77,7 @@ pub(super) struct PassTable {
 pub(super) struct Pass<'a> {
     pub config: &'a Config,
     pub client: &'a Client,
-    /// The slot's [`verification::VerificationRow::name`].
-    pub name: &'a str,
+    pub slot: &'a str,
     pub rate: u32,
     pub timer: &'a ScanTimer,
     pub committed_before: Lsn,
@@ -137,19 +135,16 @@ impl Pass<'_> {
         since: FullXid,
         searches_old_records: bool,
     ) -> Result<()> {
-        let Pass { client, name, .. } = *self;
-        if let Some(oldest) = Recheck::Repairable.oldest(client, name).await? {
+        let Pass { client, slot, .. } = *self;
+        if let Some(oldest) = Recheck::Repairable.oldest(client, slot).await? {
             // In a topic that was recreated or truncated, new records can precede the offsets.
             let mut offsets = self.previous_offsets.clone();
-            let (slot, topics) = (
-                &self.config.postgres.slot,
-                offsets.keys().cloned().collect(),
-            );
+            let topics = offsets.keys().cloned().collect();
             let outdated = lost_topics::with_outdated_offsets(client, slot, topics, since).await?;
             offsets.retain(|topic, _| !outdated.contains(topic));
             let mut searches = vec![Search::Span(RecordSpan::From(offsets))];
             searches.extend(searches_old_records.then(|| Search::Span(old_records(oldest))));
-            let list = ListedEvents::read(client, self.config, name).await?;
+            let list = ListedEvents::read(client, self.config).await?;
             let rows = |table: &StoredTable| list.rows(Recheck::Repairable, table);
             for search in searches {
                 let scope = self.scope(&rows, &search, Occasion::Listed);
@@ -157,15 +152,15 @@ impl Pass<'_> {
             }
             self.recheck_rerouted().await?;
         }
-        unverified::mark_due(client, name).await?;
+        unverified::mark_due(client, slot).await?;
         for (table, PassTable { verified, .. }) in self.config.tables.iter().zip(&self.tables) {
-            unverified::mark_due_by_key(client, name, table, verified.oid).await?;
+            unverified::mark_due_by_key(client, slot, table, verified.oid).await?;
         }
-        if Recheck::Due.oldest(client, name).await?.is_some() {
-            let rows = |it: &StoredTable| Recheck::Due.rows(name, it.oid, &it.id, Some(&it.key));
+        if Recheck::Due.oldest(client, slot).await?.is_some() {
+            let rows = |it: &StoredTable| Recheck::Due.rows(slot, it.oid, &it.id, Some(&it.key));
             let summary = self.search_backwards(&rows, Occasion::Due).await?;
             self.store(summary, Occasion::Due).await?;
-            unverified::delete_due(client, name).await?;
+            unverified::delete_due(client, slot).await?;
         }
         Ok(())
     }
@@ -176,10 +171,9 @@ impl Pass<'_> {
         let Pass {
             config,
             client,
-            name,
+            slot,
             ..
         } = *self;
-        let slot = &config.postgres.slot;
         let row = position::require(client, slot).await?;
         let recorded = Destinations::read(client, slot).await?;
         let earlier = recorded.earlier(client, config, &row).await?;
@@ -190,13 +184,13 @@ impl Pass<'_> {
         let switched = BTreeMap::from_iter(switched);
         if let Some(&first) = switched.values().min()
             && Recheck::MissingSince(first)
-                .oldest(client, name)
+                .oldest(client, slot)
                 .await?
                 .is_some()
         {
             let rows = |table: &StoredTable| match switched.get(&table.name) {
                 Some(&xid) => {
-                    Recheck::MissingSince(xid).rows(name, table.oid, &table.id, Some(&table.key))
+                    Recheck::MissingSince(xid).rows(slot, table.oid, &table.id, Some(&table.key))
                 }
                 None => "false".to_owned(),
             };
@@ -209,7 +203,7 @@ impl Pass<'_> {
             while rerouted.peek().is_some() {
                 let batch = rerouted.by_ref().take(BATCH);
                 let batch = batch.map(|event| Ok(self.incomparable_entry(event?)));
-                unverified::store(client, name, &batch.collect::<Result<Vec<_>>>()?).await?;
+                unverified::store(client, slot, &batch.collect::<Result<Vec<_>>>()?).await?;
             }
         }
         Ok(())
@@ -307,11 +301,10 @@ impl Pass<'_> {
 
     /// Stores the cursor, with the incomparable rows so far.
     pub(super) async fn advance(&mut self) -> Result<()> {
-        let Pass { client, name, .. } = *self;
+        let Pass { client, slot, .. } = *self;
         for table in &mut self.tables {
             if let Some(xids) = table.incomparable.take() {
-                let release =
-                    verification::last_release(client, &self.config.postgres.slot).await?;
+                let release = verification::last_release(client, slot).await?;
                 table.verified.incomparable.add(xids, release);
             }
         }
@@ -320,8 +313,8 @@ impl Pass<'_> {
             .iter()
             .map(|table| table.verified.clone())
             .collect();
-        unverified::recount(client, name).await?;
-        verification::advance(client, name, &self.cursor).await
+        unverified::recount(client, slot).await?;
+        verification::advance(client, slot, &self.cursor).await
     }
 
     /// Compares the rows that no pass has reached in the partitions that have left their tables. `previous` is
@@ -335,8 +328,7 @@ impl Pass<'_> {
         let (mut since, until) = (previous.verified_before, self.cursor.verified_before);
         let is_first = since == FullXid::ZERO;
         if is_first {
-            let chronology = Chronology::read(client).await?;
-            let set_up = milestones::set_up(client, &chronology, &config.postgres.slot).await?;
+            let set_up = milestones::set_up(client, &config.postgres.slot).await?;
             since = set_up.unwrap_or(until);
         }
         for (at, table) in config.tables.iter().enumerate() {
@@ -418,7 +410,7 @@ impl Pass<'_> {
 
     /// Records the rows that `prune` must keep, unless their standing shows that.
     async fn store(&mut self, summary: Summary, occasion: Occasion<'_>) -> Result<()> {
-        let Pass { client, name, .. } = *self;
+        let Pass { client, slot, .. } = *self;
         self.report.compared_events += summary.count(|_| true);
         let mut entries = Vec::new();
         for event in summary.into_kept()? {
@@ -448,10 +440,10 @@ impl Pass<'_> {
                 _ => {}
             }
             if entries.len() == BATCH {
-                unverified::store(client, name, &std::mem::take(&mut entries)).await?;
+                unverified::store(client, slot, &std::mem::take(&mut entries)).await?;
             }
         }
-        unverified::store(client, name, &entries).await
+        unverified::store(client, slot, &entries).await
     }
 
     /// Confirms [`PassTable::has_original_xids`] once the statistics have caught up.

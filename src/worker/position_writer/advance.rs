@@ -20,7 +20,7 @@ use crate::postgres::catalog::synchronous_standby::{reject_match, require_no_mat
 use crate::postgres::time::system_time;
 use crate::postgres::{CouldNot, Query};
 use crate::state::slot::position::{self, MOVE_SQL};
-use crate::state::undelivered::quarantine::{self, ADOPT_SQL};
+use crate::state::undelivered::quarantine;
 
 pub(super) struct PositionStore {
     pub epoch: i64,
@@ -48,7 +48,7 @@ impl PositionStore {
         // One statement compares the publication definition and moves the position, so both use one
         // snapshot. That rules out visible changes, and the preceding `ddl_in_progress` query rules
         // out changes that are not visible yet.
-        let advance = |besides| {
+        let advance = |besides: &str| {
             observe_sql(
                 config,
                 &format!(", moved AS ({MOVE_SQL}){besides}"),
@@ -57,7 +57,7 @@ impl PositionStore {
         };
         let what = "prepare the statements that update the position row";
         let prepare = |sql: String| async move { client.prepare(&sql).await.could_not(what) };
-        let staging = Staging::new(&config.postgres.slot, epoch);
+        let staging = Staging::new(epoch);
         let discard = quarantine::discard_staged_sql();
         let slot = &config.postgres.slot;
         (client.run(
@@ -77,7 +77,7 @@ impl PositionStore {
             ddl_in_progress: prepare(ddl_in_progress_sql()).await?,
             check: prepare(observe_sql(config, "", "false")).await?,
             advance: prepare(advance("")).await?,
-            advance_with_quarantine: prepare(advance(ADOPT_SQL)).await?,
+            advance_with_quarantine: prepare(advance(&quarantine::adopt_sql())).await?,
             staging,
             tables: SessionTables::new(config),
             waiters: Waiters::default(),
@@ -144,7 +144,6 @@ impl PositionStore {
             let mut statement = &self.advance;
             if !quarantined.is_empty() {
                 statement = &self.advance_with_quarantine;
-                params.push(&self.staging.name);
             }
             let row = db.one(statement, &params).await?;
             if self.evaluate(db, row).await? {

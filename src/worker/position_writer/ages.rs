@@ -1,4 +1,4 @@
-//! Keeps the note of the transactions that have [updated older rows](crate::state::rows::ages) current.
+//! Keeps the stored transactions that have [updated older rows](crate::state::rows::ages) current.
 //!
 //! A range of transactions stays open while such updates continue, so that a busy application causes no writes.
 
@@ -8,16 +8,15 @@ use crate::postgres::xid::Xid;
 use crate::state::rows::ages::{RowAges, next_xid};
 
 pub(super) struct AgeWriter {
-    /// The note as it is stored, or `None` if the role may not store it.
-    stored: Option<RowAges>,
-    /// The transactions that the note lacks.
+    stored: RowAges,
+    /// The transactions that are not stored yet.
     updaters: Vec<Xid>,
     /// Whether the stream has shown an update since the last call of [`Self::close_if_quiet`].
     is_busy: bool,
 }
 
 impl AgeWriter {
-    pub(super) fn new(stored: Option<RowAges>) -> Self {
+    pub(super) fn new(stored: RowAges) -> Self {
         AgeWriter {
             stored,
             updaters: Vec::new(),
@@ -26,21 +25,17 @@ impl AgeWriter {
     }
 
     pub(super) fn add_updater(&mut self, updater: Option<u32>) {
-        if let Some((ages, updater)) = self.stored.as_ref().zip(updater.map(Xid)) {
+        if let Some(updater) = updater.map(Xid) {
             self.is_busy = true;
             self.updaters
-                .extend((!ages.covers(updater)).then_some(updater));
+                .extend((!self.stored.covers(updater)).then_some(updater));
         }
     }
 
     /// Stores the new transactions. Call this before the position passes them.
     pub(super) async fn store(&mut self, connection: &Connection) -> Result<()> {
-        if let Some(mut ages) = self
-            .stored
-            .as_ref()
-            .filter(|_| !self.updaters.is_empty())
-            .cloned()
-        {
+        if !self.updaters.is_empty() {
+            let mut ages = self.stored.clone();
             let next = next_xid(connection.client()).await?;
             (self.updaters.iter()).for_each(|updater| ages.open_range(updater.before(next)));
             self.replace(connection, ages).await?;
@@ -52,10 +47,8 @@ impl AgeWriter {
     /// Ends the open range, unless there was an update since the last call.
     pub(super) async fn close_if_quiet(&mut self, connection: &Connection) -> Result<()> {
         let is_quiet = !std::mem::take(&mut self.is_busy);
-        if let Some(mut ages) = (self.stored.as_ref())
-            .filter(|it| is_quiet && it.has_open_range())
-            .cloned()
-        {
+        if is_quiet && self.stored.has_open_range() {
+            let mut ages = self.stored.clone();
             ages.close_range(next_xid(connection.client()).await?);
             self.replace(connection, ages).await?;
         }
@@ -64,7 +57,7 @@ impl AgeWriter {
 
     async fn replace(&mut self, connection: &Connection, ages: RowAges) -> Result<()> {
         ages.store(connection.client(), &connection.slot).await?;
-        self.stored = Some(ages);
+        self.stored = ages;
         Ok(())
     }
 }

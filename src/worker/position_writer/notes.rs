@@ -1,4 +1,5 @@
-//! Stores the session's [notes](crate::state::notes) over the connection that moves the position.
+//! Stores what the session learns about its topics, its rows and a blocked event, over the connection that moves
+//! the position.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use crate::config::{Config, TableConfig};
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
 use crate::kafka::reading::offsets::AcknowledgedOffsets;
-use crate::state::notes::BlockedEvent;
 use crate::state::rows::ages::RowAges;
+use crate::state::undelivered::blocked::BlockedEvent;
 use crate::state::undelivered::expired;
 use crate::state::undelivered::lost_topics::{self, TopicNotes};
 
@@ -56,7 +57,7 @@ impl NoteWriter {
         config: &Config,
         producer: &Producer,
         stored: TopicNotes,
-        ages: Option<RowAges>,
+        ages: RowAges,
         notes: Arc<Mutex<SessionNotes>>,
     ) -> Self {
         let tables = Vec::from_iter(config.outboxes().cloned());
@@ -142,7 +143,7 @@ impl NoteWriter {
         }
         let events = self.notes.lock().expired;
         if events > 0 {
-            expired::add_streamed(client, slot, events).await?;
+            expired::add(client, slot, expired::Counter::Worker, events).await?;
             self.notes.lock().expired -= events;
         }
         Ok(())

@@ -8,18 +8,17 @@ use crate::core::pgoutput::texts;
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
 use crate::core::{EventPosition, Lsn};
 use crate::error::Result;
-use crate::state::undelivered::quarantine;
+use crate::state::undelivered::quarantine::{self, StagedBy};
 
 pub(super) struct Staging {
-    /// The value of column `slot` in the rows that this session stages.
-    pub name: String,
+    by: StagedBy,
     last: Option<EventPosition>,
 }
 
 impl Staging {
-    pub(super) fn new(slot: &str, epoch: i64) -> Self {
+    pub(super) fn new(epoch: i64) -> Self {
         Staging {
-            name: quarantine::staging_name(slot, epoch),
+            by: StagedBy::Worker(epoch),
             last: None,
         }
     }
@@ -33,9 +32,10 @@ impl Staging {
         let mut next = events.partition_point(|event| Some(event.place) <= self.last);
         while next < events.len() {
             next += db
-                .run(quarantine::insert_batch(
+                .run(quarantine::stage_batch(
                     db.client,
-                    &self.name,
+                    db.slot,
+                    self.by,
                     &events[next..],
                 ))
                 .await?;

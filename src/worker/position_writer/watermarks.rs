@@ -62,7 +62,7 @@ impl Watermarks {
         }
         self.catalog_noted_at = Some(Instant::now());
         let db = connection.to("record the age of the catalog rows");
-        if let Err(e) = db.run(catalog::note(db.client, db.slot)).await {
+        if let Err(e) = db.run(catalog::record(db.client, db.slot)).await {
             tracing::warn!("{}", e.line());
         }
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use crate::core::progress::Seq;
 use crate::core::record::{Record, Unpublishable};
 use crate::core::session_state::SessionState;
-use crate::state::notes::BlockedEvent;
+use crate::state::undelivered::blocked::BlockedEvent;
 
 /// A key is only shown, so a prefix is enough.
 const KEY_BYTES: usize = 128;

@@ -10,7 +10,7 @@ use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
 use crate::kafka::producer::statistics::ProducerStatistics;
 use crate::output::Throttle;
-use crate::state::notes::BlockedEvent;
+use crate::state::undelivered::blocked::BlockedEvent;
 use crate::worker::carry_over::CarryOver;
 use crate::worker::observe::status::{StreamProgress, WindowUsage, WorkerState};
 use crate::worker::task::Stopwatch;

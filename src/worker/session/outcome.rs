@@ -12,7 +12,7 @@ use crate::error::poison_error;
 use crate::error::{Cause, Error, ErrorKind, Refusal, Result, from_relay_error};
 use crate::kafka::Producer;
 use crate::postgres::{self, encoding::is_untranslatable};
-use crate::state::notes::BlockedEvent;
+use crate::state::undelivered::blocked::BlockedEvent;
 use crate::state::undelivered::quarantine;
 use crate::worker::carry_over::CarryOver;
 use crate::worker::observe::status::{SharedStatus, WorkerState};

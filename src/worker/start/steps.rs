@@ -28,7 +28,6 @@ use crate::postgres::catalog::{delayed, row_filters};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
 use crate::setup::trigger::overwritten_delayed_values;
-use crate::state::audit;
 use crate::state::rows::ownership::{Ownership, OwnershipPhase, held_back};
 use crate::state::slot::consistent_point;
 use crate::state::slot::diagnosis::{self, StartProblem};
@@ -36,7 +35,8 @@ use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::snapshot::{self, StateSnapshot};
 use crate::state::slot::{recovery, refusal};
 use crate::state::undelivered::parked::{ParkedStore, has_request};
-use crate::state::undelivered::quarantine;
+use crate::state::undelivered::{quarantine, skips};
+use crate::state::{audit, privileges};
 use crate::worker::carry_over::CarryOver;
 use crate::worker::destination::{Destination, PendingProducer, connect};
 use crate::worker::observe::status::WorkerState;
@@ -246,7 +246,7 @@ impl<'a> Steps<'a> {
         if config.recover.automatic && recovery::is_locked(client, slot).await? {
             return Err(Error::new(ErrorKind::Standby, recovery::in_progress(slot)));
         }
-        quarantine::require_access(client).await?;
+        privileges::require_to_stream(client).await?;
         let mut ownership = Ownership::read(client, slot).await?;
         self.carry.cutover_lsn = ownership.as_ref().and_then(|it| it.cutover_lsn);
         if let Some(ownership) = &mut ownership {
@@ -307,7 +307,7 @@ impl<'a> Steps<'a> {
     ) -> Result<(Destination, Relay, Option<Utf8Converter>)> {
         self.expect(Step::Kafka);
         let config = self.config;
-        let skips = audit::skips(self.client, self.slot_name).await?;
+        let skips = skips::read(self.client, self.slot_name).await?;
         let id = (config.kafka.exactly_once).then(|| {
             transactional_id(
                 &config.kafka.transactional_id_prefix,

@@ -141,8 +141,8 @@ fn keys_of_bytes_keep_their_length_prefix_until_the_operator_removes_it() {
     env.wait_confirmed();
     worker.stop();
 
-    // This is the note of an earlier release.
-    env.sql("UPDATE outbox_tailer.watermark SET slot = replace(slot, ' without_length', '') WHERE slot LIKE '%/key_schema/%'");
+    // This is what an earlier release has recorded.
+    env.sql("UPDATE outbox_tailer.key_schema SET omits_length = false");
     assert!(finding(&env, "key_length_prefix").is_some());
     let mut worker = env.start_streaming();
     let mut old = Vec::from_iter((1..=6).map(|key| publish(&mut env, key, "{}")));

@@ -61,7 +61,7 @@ fn two_versions() -> (TestEnv, Registry, u32) {
 /// Drops the slot, and leaves only the topic to show which rows are published.
 pub(super) fn lose_slot_and_watermarks(env: &mut TestEnv) {
     env.drop_slot();
-    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
+    env.sql("DELETE FROM outbox_tailer.watermark");
 }
 
 pub(super) fn json(env: &TestEnv, arguments: &[&str]) -> Value {

@@ -1,4 +1,4 @@
-//! The stored state of schema version 4. The tests use only the program, so that a release's program
+//! The stored state of schema versions 4 and 5. The tests use only the program, so that a release's program
 //! can record its fixture.
 
 use std::path::PathBuf;
@@ -203,7 +203,7 @@ fn record(release: &Release) {
     crate::support::topics::delete(&refund_topic(&env));
     create_refund_topic(&env);
     let mut worker = env.start_streaming();
-    let noted = "SELECT EXISTS (SELECT FROM outbox_tailer.watermark WHERE slot LIKE '%/lost/%')";
+    let noted = "SELECT EXISTS (SELECT FROM outbox_tailer.lost_topic)";
     eventually("the loss is noted", || {
         env.value::<bool>(noted).then_some(())
     });
@@ -270,7 +270,17 @@ pub fn continue_from(release: &Release) -> Observations {
     }
     run(&env, "peek --json");
     found("parked", ids(&run(&env, "parked --json"), "event_id"));
-    found("unverified", named(&run(&env, "unverified --json")[0]));
+    let listed = named(&run(&env, "unverified --json")[0]);
+    let (withheld, problems) = (listed.into_iter()).partition(|it| it.starts_with("accounted_for"));
+    found("unverified", problems);
+    let withheld: Vec<String> = withheld;
+    let expected = [
+        "not_streamed before-init",
+        "not_streamed in-accepted-gap",
+        "skipped given-up",
+        "skipped skipped",
+    ];
+    assert_eq!(withheld, expected.map(|it| format!("accounted_for {it}")));
 
     let mut worker = env.start_streaming();
     wait_for(&env, &["new", "new-message"]);

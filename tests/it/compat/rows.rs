@@ -1,5 +1,5 @@
 //! The queries of the current build, against the audit records and the notes that 0e46f41c has
-//! written. Each test inserts such rows into a new installation, and compares what the commands
+//! written. Each test inserts such rows into schema version 4, converts that, and compares what the commands
 //! conclude from them.
 
 use serde_json::{Value, json};
@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::support::findings::{findings, names};
 use crate::support::oracle::Topic;
 use crate::support::pruning::{calm, prune, watermark_passed};
+use crate::support::schema_4;
 use crate::support::servers::ROOT;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -34,11 +35,17 @@ fn record(env: &TestEnv, action: &str, is_meant: impl Fn(&Value) -> bool) -> Val
     found.unwrap_or_else(|| panic!("the fixture has no such record of {action}"))
 }
 
-/// Inserts a record with a key that a later release might add, and returns its detail.
+/// Returns the statement that inserts a record, with a key that a later release might add.
+fn insert_sql(record: &Value) -> String {
+    format!(
+        r#"INSERT INTO outbox_tailer.audit (slot, action, detail)
+           SELECT r->>'slot', r->>'action', (r->'detail') || '{{"later": [1]}}' FROM CAST($r${record}$r$ AS jsonb) r;"#
+    )
+}
+
+/// Inserts a record in schema version 4, converts that, and returns the record's detail.
 fn insert(env: &mut TestEnv, record: &Value) -> Value {
-    let sql = r#"INSERT INTO outbox_tailer.audit (slot, action, detail)
-                 SELECT $1::jsonb->>'slot', $1->>'action', ($1->'detail') || '{"later": [1]}'"#;
-    env.client.execute(sql, &[record]).unwrap();
+    schema_4::write(env, &insert_sql(record));
     record["detail"].clone()
 }
 
@@ -47,15 +54,12 @@ fn replay(env: &mut TestEnv, action: &str, is_meant: impl Fn(&Value) -> bool) ->
     insert(env, &record)
 }
 
-/// Inserts the first note whose name begins with `prefix`, and returns the rest of it.
-fn replay_note(env: &mut TestEnv, prefix: &str) -> String {
-    let prefix = format!("{}/{prefix}", env.slot);
-    let notes = recorded(env, "notes.jsonl");
-    let mut notes = notes.iter().map(|note| note["slot"].as_str().unwrap());
-    let note = notes.find(|note| note.starts_with(&prefix)).expect(&prefix);
-    let sql = "INSERT INTO outbox_tailer.watermark VALUES ($1, '0/0', '1:1:', 'epoch')";
-    env.client.execute(sql, &[&note]).unwrap();
-    note[prefix.len()..].to_owned()
+/// Returns the statement that inserts all notes.
+fn insert_notes_sql(env: &TestEnv) -> String {
+    let notes = json!(recorded(env, "notes.jsonl"));
+    format!(
+        "INSERT INTO outbox_tailer.watermark SELECT slot, lsn, '1:1:', 'epoch' FROM jsonb_to_recordset($n${notes}$n$) n (slot text, lsn pg_lsn);"
+    )
 }
 
 fn any(_: &Value) -> bool {
@@ -96,29 +100,83 @@ fn a_skip_is_owed_until_it_is_undone_or_its_table_or_stream_ends() {
 #[apply(test)]
 fn the_counts_of_all_actions_add_up() {
     let mut env = installation();
-    let expired = has_some("expired_events");
-    let mut expected: i64 = replay_note(&mut env, "expired/streamed/").parse().unwrap();
+    let (mut expected, mut statements) = (2, insert_notes_sql(&env));
     for action in ["init", "backfill"] {
-        let detail = replay(&mut env, action, &expired);
-        expected += detail["expired_events"].as_i64().unwrap();
+        let record = record(&env, action, has_some("expired_events"));
+        expected += record["detail"]["expired_events"].as_i64().unwrap();
+        statements += &insert_sql(&record);
     }
+    schema_4::write(&mut env, &statements);
     let report = prune(&env, &["--dry-run", "--json"]).json();
     assert_eq!(report["expired_events"], expected);
+}
 
-    // This role may not read `not_streamed`, so it counts by the records.
-    env.log_in_as_tailer();
-    let mut expected = 0;
-    // The records must add more entries than the backfill removes.
-    for action in ["init", "accept-gap", "remove-table"].repeat(10) {
-        let detail = replay(&mut env, action, has_some("rows_not_streamed"));
-        expected += detail["rows_not_streamed"].as_i64().unwrap();
+#[apply(test)]
+fn each_kind_of_note_gets_a_table() {
+    let mut env = installation();
+    let notes = insert_notes_sql(&env);
+    schema_4::write(&mut env, &notes);
+    let converted = [
+        (
+            "blocked_event",
+            "public.outbox_event,12913569-8edf-46e1-90b8-8062f322eda2,1,0/20AB868,0,",
+        ),
+        (
+            "destination_start",
+            "90feb60aff2aaccebb7a9d46476e1e90,12884902649,12884902654",
+        ),
+        ("expired_events", "worker,2"),
+        ("key_schema", "key,1,1,f"),
+        ("pruning", "t,{},"),
+        ("topic_offset WHERE partition = 3", "{name},3,1,,"),
+        (
+            "topic_offset WHERE partition = 0",
+            &format!("{{name}},0,,4,{}", 0xFDCA_7B64_33FE_DFE1_u64.cast_signed()),
+        ),
+    ];
+    for (rows, expected) in converted {
+        let row: String = env.value(&format!(
+            "SELECT r::text FROM (SELECT * FROM outbox_tailer.{rows}) r"
+        ));
+        // PostgreSQL 19 pads the second half of an LSN.
+        let row = row.replace(&env.database, "{name}").replace("/020", "/20");
+        assert_eq!(row, format!("(s_{{name}},{expected})"));
     }
-    let backfill = replay(&mut env, "backfill", |detail| {
-        detail["selection"]["not_streamed"] == true && detail["done"] == true
-    });
-    expected -= backfill["published"].as_i64().unwrap();
-    assert!(expected > 0);
-    assert_eq!(env.status()["not_streamed_events"], expected);
+    let lost: String = env.value("SELECT topic FROM outbox_tailer.lost_topic");
+    assert_eq!(lost, format!("{}.refunds", env.database));
+}
+
+#[apply(test)]
+fn a_copied_watermark_stays_a_copy() {
+    let mut env = installation();
+    let watermark = |lsn, snapshot| {
+        format!(
+            "INSERT INTO outbox_tailer.watermark SELECT slot, '0/{lsn}', {snapshot}, to_timestamp({lsn}) FROM outbox_tailer.position;"
+        )
+    };
+    let origin = |lsn, xid| {
+        format!(
+            "INSERT INTO outbox_tailer.watermark SELECT slot || '/origin/{lsn}000000/' || {xid}, '0/0', '1:1:' FROM outbox_tailer.position;"
+        )
+    };
+    let now = "pg_current_snapshot()";
+    let originals = |env: &mut TestEnv| -> Vec<String> {
+        env.texts("SELECT (lsn - '0/0')::text FROM outbox_tailer.watermark WHERE xmin = written_by::xid ORDER BY 1")
+    };
+    let rows = [
+        watermark(1, now),
+        watermark(2, now) + &origin(2, "pg_current_xact_id()::xid"),
+        watermark(3, now) + &origin(3, "3"),
+        // The server's transaction ids lag behind.
+        watermark(4, "'1000000000000:1000000000000:'"),
+    ];
+    schema_4::write(&mut env, &rows.concat());
+    assert_eq!(originals(&mut env), ["1", "2"]);
+
+    // A dump adds the primary key after the rows.
+    let key = "ALTER TABLE outbox_tailer.watermark DROP CONSTRAINT watermark_pkey, ADD PRIMARY KEY (slot, lsn)";
+    schema_4::write(&mut env, key);
+    assert_eq!(originals(&mut env), [""; 0]);
 }
 
 #[apply(test)]
@@ -130,9 +188,10 @@ fn a_topic_is_lost_by_its_journaled_offsets_until_the_loss_is_accepted() {
         detail["ends"][&topic].is_object()
     });
     assert_eq!(env.status()["lost_topics"], json!([topic]));
-    replay(&mut env, "accept-lost-topic", |detail| {
-        detail["topic"] == topic
-    });
+    env.sql("DELETE FROM outbox_tailer.topic_offset");
+    let journaled = record(&env, "offsets", |detail| detail["ends"][&topic].is_object());
+    let accepted = record(&env, "accept-lost-topic", |detail| detail["topic"] == topic);
+    schema_4::write(&mut env, &(insert_sql(&journaled) + &insert_sql(&accepted)));
     assert_eq!(env.status()["lost_topics"], json!([]));
 }
 
@@ -236,26 +295,24 @@ fn a_change_of_topic_explains_older_rows_unless_its_record_is_a_copy() {
     let outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\n");
     env.configure(set().outbox(outbox));
     let update = |env: &mut TestEnv, detail: &str| {
-        env.sql(&format!(
-            "UPDATE outbox_tailer.audit SET detail = {detail} WHERE detail ? 'later'"
-        ));
+        let sql =
+            format!("UPDATE outbox_tailer.audit SET detail = {detail} WHERE detail ? 'later'");
+        schema_4::write(env, &sql);
     };
     let xid = "pg_current_xact_id()::text";
-    let change = "'{changes,public.outbox_event,xid}'";
-    update(
-        &mut env,
-        &format!("jsonb_set(detail, {change}, {xid}::jsonb, false)"),
-    );
+    let change =
+        format!("jsonb_set(detail, '{{changes,public.outbox_event,xid}}', {xid}::jsonb, false)");
+    update(&mut env, &format!(r#"{change} || '{{"xid": "3"}}'"#));
     assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
     update(
         &mut env,
-        &format!("jsonb_set(detail, '{{xid}}', to_jsonb({xid}), false)"),
+        &format!("detail || jsonb_build_object('xid', {xid})"),
     );
     assert_eq!(
         verify(&env, &[], 6)["reasons"]["cannot_tell"]["earlier_topic"],
         1
     );
-    update(&mut env, "detail - 'xid'");
+    env.sql("UPDATE outbox_tailer.audit SET id = DEFAULT WHERE detail ? 'later'");
     assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
 }
 
@@ -290,11 +347,12 @@ fn an_interrupted_init_starts_over_if_its_records_went_to_another_cluster() {
     let mut env = installation();
     env.sql("CREATE TABLE more (LIKE outbox_event INCLUDING ALL)");
     env.sql("INSERT INTO more VALUES (DEFAULT, 1, 1, 'Test', '1')");
-    env.sql(&format!(
-        "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id) VALUES ('{}/published', 'more'::regclass, 'digest')",
+    let published = format!(
+        "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id) VALUES ('{}/published', 'more'::regclass, 'digest');",
         env.slot
-    ));
-    replay(&mut env, "publish-existing", any);
+    );
+    let statements = published + &insert_sql(&record(&env, "publish-existing", any));
+    schema_4::write(&mut env, &statements);
     let topic = env.topic.name.clone();
     let section = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{topic}'\n");
     env.configure(set().outbox(section("outbox_event") + &section("more")));

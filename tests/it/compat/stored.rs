@@ -184,6 +184,14 @@ const RESTORE_NOTES: &str = r"
 UPDATE outbox_tailer.watermark SET slot = regexp_replace(slot, '\d+$', xmin::text) WHERE slot LIKE '%/origin/%';
 DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%' AND lsn <> '0/0'";
 
+/// Does the same for schema version 5. The other dated rows are restored as copies, as in the earlier versions.
+const RESTORE_VERSION_5: &str = r#"
+UPDATE outbox_tailer.verification SET verified_before = pg_current_xact_id()::text::bigint, written_by = DEFAULT, written_to = DEFAULT,
+  verified_tables = regexp_replace(verified_tables::text, '"since": \d+', '"since": 0', 'g')::jsonb;
+UPDATE outbox_tailer.watermark SET written_by = DEFAULT, written_to = DEFAULT;
+UPDATE outbox_tailer.row_ages SET since_xid = txid_current(), session_xids = array_fill(txid_current(), ARRAY[cardinality(session_xids)]);
+UPDATE outbox_tailer.topic_offset SET last_record_offset = NULL, last_record_hash = NULL"#;
+
 /// Restores the database and the witness record, and creates a slot. `since` writes the events that
 /// were not yet published.
 pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
@@ -233,10 +241,14 @@ pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
         .batch_execute(&here(rows.clone()))
         .unwrap_or_else(|e| panic!("{ROWS}: {e:?}"));
     // Transaction ids differ between servers. The last pass has covered the restored rows.
-    if rows.contains("INSERT INTO outbox_tailer.verification ") {
-        env.sql(RESTORE_VERIFICATION);
+    if rows.contains("INSERT INTO outbox_tailer.schema_version VALUES (5,") {
+        env.sql(RESTORE_VERSION_5);
+    } else {
+        if rows.contains("INSERT INTO outbox_tailer.verification ") {
+            env.sql(RESTORE_VERIFICATION);
+        }
+        env.sql(RESTORE_NOTES);
     }
-    env.sql(RESTORE_NOTES);
     since(env);
 
     let topic = Topic::create(

@@ -48,12 +48,12 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     );
     assert_eq!(env.run(&["check"]).code, before.code);
 
-    let is_reported = |env: &TestEnv, events: i64, is_exact: bool| {
+    let is_reported = |env: &TestEnv, events: i64| {
         let status = eventually("PostgreSQL answers", || {
             Some(json(env, "status")).filter(|s| s["slot"].is_object())
         });
         assert_eq!(status["not_streamed_events"], events, "{status:#}");
-        assert_eq!(status["not_streamed_is_exact"], is_exact);
+        assert_eq!(status["not_streamed_is_exact"], true);
         assert_eq!(
             env.run(&["status"])
                 .stdout
@@ -68,18 +68,18 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
             .find(|note| note["name"] == "not_streamed");
         assert_eq!(note.is_some(), events > 0, "{check:#}");
     };
-    is_reported(&env, rows, true);
-    // The worker's documented grants do not include the table.
+    is_reported(&env, rows);
+    // The worker's documented grants include only the columns without keys.
     let role = env.log_in_as_tailer();
-    is_reported(&env, rows, false);
+    is_reported(&env, rows);
     let mut worker = env.start_streaming();
     wait_for_metric(&mut worker, &format!("not_streamed_events {rows}.0"));
 
     env.log_in_as("postgres");
     env.run_ok(&["backfill", "--not-streamed"]);
-    is_reported(&env, 0, true);
+    is_reported(&env, 0);
     env.log_in_as(&role);
-    is_reported(&env, 0, false);
+    is_reported(&env, 0);
     wait_for_metric(&mut worker, "not_streamed_events 0.0");
     worker.stop();
 }

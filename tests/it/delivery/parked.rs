@@ -299,7 +299,8 @@ fn an_exactly_once_retry_that_the_database_has_lost_is_not_repeated() {
     env.sql("CREATE TABLE standby AS TABLE outbox_tailer.set_aside");
     retry_all(&env);
     worker.stop();
-    env.sql("INSERT INTO outbox_tailer.set_aside OVERRIDING SYSTEM VALUE TABLE standby");
+    let columns = "id, slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message";
+    env.sql(&format!("INSERT INTO outbox_tailer.set_aside ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM standby"));
     env.insert(3, 2);
     let mut worker = env.start_streaming();
     wait_for_parked(&mut env, 17);
@@ -474,7 +475,8 @@ fn the_audit_record_of_a_discarded_event_names_the_transaction_that_wrote_it() {
     insert_too_large(&mut env, "a", "ä");
     wait_for_parked(&mut env, 1);
     env.run_ok(&["parked", "--give-up", "a", "--wait", "100"]);
-    let is_original = "SELECT xmin = (detail->'writer'->>'xid')::xid8::xid FROM outbox_tailer.audit WHERE action = 'skip'";
+    let is_original =
+        "SELECT xmin = written_by::xid FROM outbox_tailer.audit WHERE action = 'skip'";
     assert!(env.value::<bool>(is_original));
     worker.stop();
 }
@@ -490,7 +492,7 @@ fn a_file_of_ids_is_read_as_it_was_saved_and_one_bad_line_changes_nothing() {
     insert(&mut env, "same", "7", "1");
     wait_for_parked(&mut env, 9);
     worker.stop();
-    env.sql("UPDATE outbox_tailer.set_aside SET way = 'dead letter' WHERE event_id = 'letter'");
+    env.sql("UPDATE outbox_tailer.set_aside SET way = 'dead_letter', message = NULL WHERE event_id = 'letter'");
 
     let file = id_file(&env, "");
     let give_up = ["parked", "--give-up-from", &file, "--reason", "a test"];

@@ -117,7 +117,7 @@ fn a_change_must_be_accepted_and_earlier_records_are_still_found() {
 
     // No watermark covers the first rows, so `recover` has to find their records.
     env.sql(INSERT);
-    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
+    env.sql("DELETE FROM outbox_tailer.watermark");
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     let before = placements(&env, 40);
     let recovered = env.run_ok(&["recover", "--json", "--wait", "100"]).stdout;

@@ -217,7 +217,7 @@ fn the_new_slots_take_over_what_the_old_one_owes() {
     assert_eq!(parts.map(sum), [2, 1, 40, 1], "{owed:#?}");
     let offsets = |env: &mut TestEnv, slot: &str| -> Vec<String> {
         env.texts(&format!(
-            "SELECT DISTINCT split_part(slot, '/', 4) FROM outbox_tailer.watermark WHERE starts_with(slot, '{slot}/offset/') ORDER BY 1"
+            "SELECT DISTINCT partition::text FROM outbox_tailer.topic_offset WHERE slot = '{slot}' ORDER BY 1"
         ))
     };
     let origin = env.slot.clone();

@@ -9,9 +9,10 @@ use serde_json::{Value, json};
 
 use crate::support::helm::{Pod, config_text, example, list, object, render, text};
 use crate::support::oracle::Topic;
+use crate::support::schema_4;
 use crate::support::servers::{self, Postgres, ROOT};
 use crate::support::test_env::{EVENTS, TestEnv};
-use crate::support::worker::Worker;
+use crate::support::worker::{self, Worker};
 
 #[apply(test)]
 fn a_network_policy_admits_only_the_listed_peers() {
@@ -181,6 +182,79 @@ fn two_databases_on_one_server_are_installed_and_upgraded_from_the_values_alone(
     envs[1].exempt(EVENTS, "backfill publishes them again");
     Pod::mount(objects.iter().find(is_command).unwrap(), &secrets).complete();
     assert_eq!(envs[1].topic.count(), 80);
+}
+
+/// Follows "Upgrading the schema" in docs/helm.md.
+#[apply(test)]
+#[before_release]
+fn a_failed_job_two_streams_and_a_lost_slot_each_have_a_way_to_new_workers() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the chart names the slots");
+    env.sql("CREATE TABLE second (LIKE outbox_event INCLUDING ALL)");
+    let role = format!("tailer_{}", env.database);
+    env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION"));
+    let second = Topic::create(&env.brokers, &format!("{}_second", env.topic.name), 1, &[]);
+    let mut values = example();
+    let mut secrets = json!({ "tailer": { "password": "unused" }, "postgres-ca": {}, "kafka": {} });
+    values["defaults"]["host"] = json!(format!("127.0.0.1:{}", env.postgres.port));
+    values["defaults"]["workerRole"] = json!(role);
+    values["defaults"]["config"] = json!({ "kafka": { "brokers": env.brokers } });
+    let outboxes = [("outbox_event", &env.topic.name), ("second", &second.name)];
+    for (number, (table, topic)) in outboxes.into_iter().enumerate() {
+        let stream = &mut values["streams"][number];
+        stream["database"] = json!(env.database);
+        stream["config"]["outbox"] = json!([{ "table": table, "topic": topic }]);
+        secrets[text(&stream["ownerSecret"])] =
+            json!({ "username": "postgres", "password": "unused" });
+    }
+    let pod = |values: &Value, kind: &str, name: &str| {
+        let objects = render(values).unwrap();
+        let object = object(&objects, kind, &format!("outbox-{name}"));
+        let template = object["spec"].get("jobTemplate").unwrap_or(object);
+        Pod::mount(template, &secrets)
+    };
+    let run = |pod: Pod| worker::run(&pod.config, &pod.arguments());
+    let jobs = ["orders-init", "invoices-init"];
+    for job in jobs {
+        pod(&values, "Job", job).complete();
+    }
+    env.sql(schema_4::DOWNGRADE);
+
+    // A Job that refuses its configuration leaves the schema to the old workers.
+    let mut wrong = values.clone();
+    wrong["streams"][0]["config"]["outbox"][0]["key"] = json!("missing");
+    assert_eq!(run(pod(&wrong, "Job", jobs[0])).code, Some(2));
+    assert_eq!(
+        env.value::<i32>("SELECT max(version) FROM outbox_tailer.schema_version"),
+        4
+    );
+
+    // The Job of a lost slot converts the schema for both streams, and fails.
+    env.sql(&format!(
+        "SELECT pg_drop_replication_slot('outbox_{}__orders')",
+        env.database
+    ));
+    env.insert(1, 3);
+    let failed = run(pod(&values, "Job", jobs[0]));
+    assert!(
+        failed.code != Some(0) && failed.stderr.contains("upgraded schema"),
+        "{failed:#?}"
+    );
+    // Without hooks, Helm deploys the workers and the CronJob.
+    let mut invoices = pod(&values, "Deployment", "invoices").start();
+    let id: String = env
+        .value("INSERT INTO second VALUES (DEFAULT, 1, 1, 'Test', '1') RETURNING event_id::text");
+    second.wait_for([&id]);
+    let recovered = run(pod(&values, "CronJob", "orders-recover"));
+    assert_eq!(recovered.code, Some(0), "{recovered:#?}");
+    for job in jobs {
+        pod(&values, "Job", job).complete();
+    }
+    let mut orders = pod(&values, "Deployment", "orders").start();
+    env.insert(1, 2);
+    env.topic.wait_for_count(5);
+    orders.stop();
+    invoices.stop();
 }
 
 #[apply(test)]

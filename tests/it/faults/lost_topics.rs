@@ -306,8 +306,8 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     env.insert(3, 1);
     let slot = env.slot.clone();
     env.sql(&format!(
-        "INSERT INTO outbox_tailer.audit (slot, action, detail)
-         SELECT '{slot}', 'skip', jsonb_build_object('table', 'public.outbox_event', 'event_id', event_id) FROM outbox_event;
+        "WITH recorded AS (INSERT INTO outbox_tailer.audit (slot, action) VALUES ('{slot}', 'skip') RETURNING id)
+         INSERT INTO outbox_tailer.skip SELECT id, '{slot}', 'public.outbox_event', event_id, NULL, NULL, 0, false FROM recorded, outbox_event;
          ALTER TABLE outbox_event ALTER order_id DROP NOT NULL;
          INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (NULL, 1, 'OrderPaid', '{{}}')"
     ));

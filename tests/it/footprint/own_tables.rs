@@ -14,10 +14,7 @@ const PARTITIONS: i32 = 50;
 const DEAD_ROWS_PER_SECOND_MAX: f64 = 2.0;
 const PAGES_PER_POSITION_WRITE_MAX: f64 = 100.0;
 /// What eight hours leave, at one dead row a second.
-const OLD_DEAD_ROWS: u32 = 8 * 3600;
-/// The periodic reads that may visit every dead row. The index serves `starts_with` only from
-/// PostgreSQL 15, and only in collation `C`, which the tests' servers have.
-const WHOLE_READS_ON_14: u32 = 21;
+const OLD_DEAD_ROWS: usize = 8 * 3600;
 
 /// The dead rows and the pages read of our other tables, with their indexes, and the position writes.
 const COUNTERS: &str = "
@@ -68,12 +65,12 @@ fn few_rows_die_and_few_pages_are_read_beside_an_old_snapshot() {
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
     dump.batch_execute(snapshot).unwrap();
     env.sql(&format!(
-        "INSERT INTO outbox_tailer.watermark
-         SELECT format('{}/offset/{name}/%s/%s', n % {PARTITIONS}, n), '0/0', '1:1:', 'epoch' FROM generate_series(1, {OLD_DEAD_ROWS}) n",
+        "INSERT INTO outbox_tailer.topic_offset SELECT '{}', '{name}', generate_series(0, {PARTITIONS} - 1), 0",
         env.slot
     ));
-    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%'");
-    env.sql_counted("ANALYZE outbox_tailer.watermark");
+    let update = "UPDATE outbox_tailer.topic_offset SET end_offset = 0;";
+    env.sql(&update.repeat(OLD_DEAD_ROWS / PARTITIONS as usize));
+    env.sql_counted("ANALYZE outbox_tailer.topic_offset");
     env.sql("SET enable_seqscan = off");
 
     let mut worker = env.start_streaming();
@@ -89,11 +86,6 @@ fn few_rows_die_and_few_pages_are_read_beside_an_old_snapshot() {
     assert!(dead_rows > 30.0, "the offsets were not stored: {dead_rows}");
     let seconds = elapsed.max(Duration::from_secs(60)).as_secs_f64();
     let dead_rows = dead_rows / seconds;
-    let pages = if servers::is_at_least(15) {
-        pages
-    } else {
-        (pages - f64::from(WHOLE_READS_ON_14 * OLD_DEAD_ROWS)).max(0.0)
-    };
     // A higher rate would have left a larger table.
     let pages = pages / writes * dead_rows.max(1.0);
     println!("{dead_rows:.2} dead rows a second, {pages:.1} pages for each of {writes} writes");

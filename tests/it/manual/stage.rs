@@ -183,7 +183,7 @@ impl ManualEnv {
             "EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots ON slot_name = slot
              WHERE lsn <= confirmed_flush_lsn AND age(pg_snapshot_xmin(snapshot)::xid) < (SELECT min(age(xmin)) FROM outbox))",
         );
-        self.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '8 days'");
+        self.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at - interval '8 days'");
     }
 
     /// Waits until the position has passed the cutover LSN.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use outbox_tailer::internal::default_partition;
 
 use crate::support::eventually;
+use crate::support::findings::{grant_for, grant_passes};
 use crate::support::oracle::Message;
 use crate::support::outboxes::with_uuids;
 use crate::support::poller::{self, Poller};
@@ -59,16 +60,11 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
     env.sql(REFERRING);
     // With the README's grants the other tables cannot be read.
     let name = format!("pruner_{}", env.database);
-    env.sql(&format!(
-        "CREATE ROLE {name} LOGIN; GRANT USAGE ON SCHEMA outbox_tailer TO {name};
-         GRANT SELECT, UPDATE ON outbox_tailer.position, outbox_tailer.ownership TO {name};
-         GRANT SELECT ON outbox_tailer.schema_version, outbox_tailer.audit, outbox_tailer.not_streamed TO {name};
-         GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}; GRANT INSERT ON outbox_tailer.audit TO {name};
-         GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.verification, outbox_tailer.unverified TO {name};
-         GRANT SELECT, DELETE ON outbox_event TO {name}"
-    ));
+    env.sql(&format!("CREATE ROLE {name} LOGIN"));
     let url = env.settings.url.clone();
     env.configure(set().url(url.replace("postgres@", &format!("{name}@"))));
+    grant_for(&env, "prune");
+    grant_passes(&mut env);
     let dry = prune(&env, &["--dry-run"]);
     assert!(
         dry.stdout

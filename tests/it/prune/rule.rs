@@ -86,7 +86,6 @@ fn every_verification(confirmed_batches: &[usize]) -> Vec<Vec<Slot>> {
         Passes::Behind,
         Passes::BegunLater,
         Passes::Done,
-        Passes::DoneImplicitly,
         Passes::Incomparable,
         Passes::Released,
     ];

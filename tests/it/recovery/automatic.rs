@@ -729,7 +729,7 @@ fn lose_slot_hours_later(env: &mut TestEnv, mut worker: Worker) {
     watermark_passed(env);
     watermark_passed(env);
     worker.stop();
-    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
+    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
     drop_slot(env);
 }
 

@@ -81,7 +81,7 @@ fn only_the_deletes_after_a_cutover_count_in_a_partition() {
 fn all_deletes_count_after_a_reset_or_a_cutover_by_an_earlier_release() {
     for change in [
         "SELECT pg_stat_reset_single_table_counters('outbox_event'::regclass)",
-        "UPDATE outbox_tailer.audit SET detail = detail - 'counted_deletes'",
+        "UPDATE outbox_tailer.audit SET written_by = DEFAULT, detail = detail - 'counted_deletes'",
     ] {
         let mut env = cut_over(servers::shared_postgres(), OUTBOX);
         env.sql(change);

@@ -190,7 +190,7 @@ fn a_key_of_a_compacted_topic_is_not_rolled_back() {
     // A watermark proves the last event of key 1, and only the topic that of key 2.
     env.sql_counted("UPDATE outbox_event SET payload = payload WHERE order_id = 2");
     // The search starts after the existing records.
-    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
+    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
     env.insert(2, 1);
     env.insert(3, 2);
     let expected = json!({ "published": 3, "superseded": 4, "keys_out_of_order": 0, "doubts": [] });
@@ -329,13 +329,9 @@ fn a_row_that_is_taken_for_an_updated_one_is_kept() {
     declines(&mut env, "might have committed after that one").stop();
     let found = findings(&env, &["--for", "recover"]);
     apply_fixes(&env.postgres.url(&env.database), &found, &["privileges"]);
-    let refused = env.run(&["recover"]);
-    assert_eq!(refused.code, Some(2), "{refused:#?}");
-    assert!(refused.stderr.contains("ON outbox_tailer.not_streamed TO"));
-    assert_eq!(env.topic.count(), 1);
-    env.log_in_as("postgres");
     let expected = json!({ "published": 1, "superseded": 0, "not_streamed": 1 });
     assert_recovers(&env, &[], &expected);
+    env.log_in_as("postgres");
     assert_eq!(rows_after_pruning(&mut env), 1);
 }
 
@@ -473,7 +469,7 @@ fn a_lower_bound_never_counts_a_row_of_the_gap_as_delivered() {
     let expected = json!({ "published": 0, "assumed_delivered": 0, "not_streamed": 3 });
     assert_recovers(&env, &since("2999-01-31 12:00"), &expected);
     // The watermarks date the five delivered rows. If those were recent, `prune` would keep them as missing.
-    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '1 year'");
+    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at - interval '1 year'");
     assert_eq!(rows_after_pruning(&mut env), 3);
 }
 

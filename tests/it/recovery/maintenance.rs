@@ -53,7 +53,7 @@ fn rows(env: &mut TestEnv) -> i64 {
 }
 
 fn watermarks(env: &mut TestEnv) -> i64 {
-    env.value("SELECT count(*) FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'")
+    env.value("SELECT count(*) FROM outbox_tailer.watermark")
 }
 
 #[apply(test)]
@@ -92,11 +92,10 @@ fn check_and_status_note_an_outbox_that_is_never_pruned() {
 #[before_release]
 fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
     for copy in [
-        // A dump is restored, or the server is another one, or its WAL or its transaction ids lag behind.
-        "ALTER TABLE outbox_tailer.watermark DROP CONSTRAINT watermark_pkey, ADD PRIMARY KEY (slot, lsn)",
+        // A dump is restored, or the server is another one, or its WAL lags behind.
+        "UPDATE outbox_tailer.watermark SET lsn = lsn",
         "UPDATE outbox_tailer.position SET system_identifier = '1'",
-        "UPDATE outbox_tailer.watermark SET lsn = lsn + 1e12",
-        "UPDATE outbox_tailer.watermark SET snapshot = '1000000000000:1000000000000:'",
+        "UPDATE outbox_tailer.watermark SET lsn = lsn + 1e12, written_by = DEFAULT",
     ] {
         let mut env = environment();
         deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
@@ -165,7 +164,7 @@ fn write(env: &mut TestEnv, key: i64, payload: &str) {
 
 /// Makes a recovery start its search after the existing records.
 fn let_hours_pass(env: &mut TestEnv) {
-    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%')");
+    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
 }
 
 #[apply(test)]

@@ -180,7 +180,7 @@ fn a_recovery_whose_staged_events_were_deleted_fails() {
 fn a_worker_discards_what_a_recovery_has_staged_unless_a_command_is_running() {
     let (mut env, _) = environment("park_key", "", "");
     report(&env);
-    env.sql("UPDATE outbox_tailer.set_aside SET slot = slot || '/recovery/1'");
+    env.sql("UPDATE outbox_tailer.set_aside SET slot = NULL, staged_for = slot, staged_recovery = now()");
     for (function, rows) in [("pg_advisory_lock", 7), ("pg_advisory_unlock", 0)] {
         env.sql(&format!(
             "SELECT {function}(hashtextextended('outbox-tailer init', 0))"

@@ -391,8 +391,12 @@ fn repair_rolls_a_compacted_key_back_only_on_request_and_warns_once() {
     let (mut env, mut worker) = compacted_after_init_from_now();
     // Once the rows are released as advised, they are missing until `prune` deletes them.
     let refused = env.assert_usage_error(&["backfill", "--not-streamed"], &["to release"]);
-    env.sql(refused.line().split('`').nth(1).unwrap());
-    // A role that may not read the list counts it from the audit records.
+    let release = "unverified --release --verdict not_streamed --table public.outbox_event";
+    assert!(refused.line().contains(release), "{refused:#?}");
+    env.run_ok(&Vec::from_iter(
+        release.split(' ').chain(["--reason", "a test"]),
+    ));
+    // A list that is too long to count is estimated from the audit records.
     let counted = "SELECT sum((detail->>'rows_not_streamed')::int) FROM outbox_tailer.audit";
     assert_eq!(env.value::<i64>(counted), 0);
     let says = ["is compacted", "unverified --release", "--allow-rollback"];
@@ -413,9 +417,8 @@ fn repair_rolls_a_compacted_key_back_only_on_request_and_warns_once() {
 
 /// Waits until a running backfill has saved that Kafka has acknowledged more than `events` events.
 fn wait_for_progress(env: &mut TestEnv, events: i64) {
-    let saved = format!(
-        "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE action = 'backfill' AND (detail->>'published')::int > {events})"
-    );
+    let saved =
+        format!("SELECT EXISTS (SELECT FROM outbox_tailer.backfill WHERE published > {events})");
     eventually("progress is saved", || {
         env.value::<bool>(&saved).then_some(())
     });

@@ -16,6 +16,7 @@ use crate::support::failovers::restore_into;
 use crate::support::findings::report_with_kafka;
 use crate::support::oracle::Topic;
 use crate::support::pruning::{EAGER, prune, prune_leaving_unproven, watermark_passed};
+use crate::support::schema_4;
 use crate::support::servers::{self, Postgres, is_at_least};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -58,7 +59,7 @@ enum Setup {
 #[derive(Debug, Clone, Copy)]
 enum Evidence {
     StoredIds,
-    /// Earlier releases stored no id.
+    /// Earlier releases stored no id, so the upgrade dates their records when they are old already.
     Watermarks,
 }
 
@@ -213,13 +214,8 @@ impl Installation {
 
     fn keep_only(&mut self, evidence: Evidence) {
         self.env.sql(match evidence {
-            Evidence::StoredIds => "DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'",
-            // Records that share a transaction would look like the copies in a restored dump.
-            Evidence::Watermarks => {
-                "DO $$ DECLARE one bigint; BEGIN FOR one IN SELECT id FROM outbox_tailer.audit ORDER BY id LOOP
-                   UPDATE outbox_tailer.audit SET detail = detail - 'writer' WHERE id = one; COMMIT;
-                 END LOOP; END $$"
-            }
+            Evidence::StoredIds => "DELETE FROM outbox_tailer.watermark",
+            Evidence::Watermarks => schema_4::DOWNGRADE,
         });
         self.youth.end = next_xid(&mut self.env);
     }
@@ -340,16 +336,20 @@ fn test_at(age: i64, kinds: &[(Setup, Evidence)], test: impl Fn(&mut Installatio
         installation.env.drop_slot();
         page += PAGE;
         repeat_until(&mut installation.env, page, "NULL");
-        installations.push(installation);
+        installations.push((installation, evidence));
     }
     let steps = age / (CYCLE / 3) + 1;
     for step in 1..=steps {
         let next = PAGE + age / PAGE * step / steps * PAGE;
         server.skip_transactions(next.unsigned_abs());
     }
-    for mut installation in installations {
+    for (mut installation, evidence) in installations {
         let env = &mut installation.env;
         env.client = server.connect(&env.database);
+        if matches!(evidence, Evidence::Watermarks) {
+            // It then fails, because the slot is missing.
+            assert!(env.run(&["init"]).stdout.contains("upgraded schema"));
+        }
         let start = create_slot(env);
         installation.set_position(start);
         test(&mut installation);
@@ -395,12 +395,11 @@ fn every_record_keeps_its_age_after_a_whole_cycle() {
     assert_decisions_at(CYCLE, &all_kinds());
 }
 
-/// Only watermarks date a dead letter.
 #[apply(test)]
 #[before_release]
 fn an_old_dead_letter_does_not_stand_for_a_new_row() {
     for age in [CYCLE / 2, CYCLE] {
-        assert_decisions_at(age, &[(Setup::DeadLetter, Evidence::Watermarks)]);
+        assert_decisions_at(age, &with_each_evidence(Setup::DeadLetter));
     }
 }
 
@@ -460,8 +459,7 @@ fn an_old_backfill_does_not_make_up_for_a_new_loss() {
             let env = &mut installation.env;
             recreate(env, 6);
             let mut worker = env.start();
-            let is_recorded =
-                "SELECT EXISTS (SELECT FROM outbox_tailer.watermark WHERE slot LIKE '%/lost/%')";
+            let is_recorded = "SELECT EXISTS (SELECT FROM outbox_tailer.lost_topic)";
             eventually("the loss is recorded", || {
                 env.value::<bool>(is_recorded).then_some(())
             });
@@ -511,7 +509,7 @@ fn only_a_newly_accepted_loss_makes_a_pass_search_the_whole_topic() {
             assert_eq!(unverified_ids(env), [DELIVERED.to_string()]);
             env.sql(
             "INSERT INTO outbox_tailer.audit (slot, action, detail)
-             SELECT slot, action, detail - 'writer' FROM outbox_tailer.audit WHERE action = 'accept-lost-topic'",
+             SELECT slot, action, detail FROM outbox_tailer.audit WHERE action = 'accept-lost-topic'",
         );
             assert_eq!(next_pass(env)["unverified_events"], json!({}));
             worker.stop();

@@ -240,7 +240,7 @@ fn before_init_the_grants_for_afterwards_are_listed() {
     let grants = fix_of(&later);
     for grant in [
         "GRANT USAGE ON SCHEMA outbox_tailer TO",
-        "GRANT SELECT, UPDATE ON outbox_tailer.position TO",
+        "GRANT SELECT, UPDATE ON outbox_tailer.ownership, outbox_tailer.position TO",
     ] {
         assert!(grants.contains(grant), "{grants}");
     }
@@ -281,6 +281,20 @@ fn verify_fails_rather_than_miss_the_rows_that_a_policy_hides() {
     role_granted_for(&mut env, "verifies", "verify");
     env.sql("ALTER TABLE outbox_event ENABLE ROW LEVEL SECURITY");
     env.assert_usage_error(&["verify"], &["row-level security exempts", "BYPASSRLS"]);
+}
+
+#[apply(test)]
+fn a_reader_sees_no_payload_and_is_told_the_grant_that_it_lacks() {
+    let mut env = locked_down("", &[]);
+    env.init();
+    let role = role_granted_for(&mut env, "verifies", "verify");
+    let sees_payloads = format!(
+        "SELECT has_column_privilege('{role}', 'outbox_tailer.set_aside', 'message', 'SELECT')"
+    );
+    assert!(!env.value::<bool>(&sees_payloads));
+    env.sql(&format!("REVOKE SELECT ON outbox_tailer.skip FROM {role}"));
+    let grant = format!(r#"GRANT SELECT ON outbox_tailer.skip TO "{role}";"#);
+    env.assert_usage_error(&["verify"], &[&grant]);
 }
 
 #[apply(test)]

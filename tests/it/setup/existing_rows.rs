@@ -88,7 +88,7 @@ fn assert_topic_has(env: &mut TestEnv, rows: &str) {
 
 fn assert_nothing_is_left_recorded(env: &mut TestEnv) {
     assert_eq!(
-        env.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"),
+        env.value::<i64>("SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed UNION ALL SELECT FROM outbox_tailer.published_row) entries"),
         0
     );
 }
@@ -253,7 +253,7 @@ fn assert_starts_again(mut env: TestEnv, fault: &str, change: fn(&mut TestEnv)) 
     });
     env.sql(
         "UPDATE outbox_event SET payload = '{}';
-         ALTER TABLE outbox_tailer.not_streamed DROP CONSTRAINT IF EXISTS fails",
+         ALTER TABLE outbox_tailer.published_row DROP CONSTRAINT IF EXISTS fails",
     );
     change(&mut env);
     // This also waits until the broker serves the new topic's offsets, which `init` asks for only once.
@@ -281,7 +281,7 @@ fn an_interrupted_run_starts_again_if_its_topic_is_another_or_was_recreated() {
 fn a_batch_that_only_kafka_has_committed_is_published_again_to_a_recreated_topic() {
     let mut env = TestEnv::new();
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    let fault = "ALTER TABLE outbox_tailer.not_streamed ADD CONSTRAINT fails CHECK (slot NOT LIKE '%/published')";
+    let fault = "ALTER TABLE outbox_tailer.published_row ADD CONSTRAINT fails CHECK (false)";
     assert_starts_again(streaming_another_table(env), fault, |env| recreate(env, 6));
 }
 
@@ -301,7 +301,7 @@ fn with_exactly_once_a_failure_after_the_kafka_commit_neither_duplicates_nor_los
     insert_reversed(&mut env, "outbox_event", 700);
     env.sql(
         "UPDATE outbox_event SET payload = to_jsonb(repeat('x', 2000000)) WHERE revision = 682;
-         ALTER TABLE outbox_tailer.not_streamed ADD CONSTRAINT fails CHECK (slot NOT LIKE '%/published')",
+         ALTER TABLE outbox_tailer.published_row ADD CONSTRAINT fails CHECK (false)",
     );
     add_section(&mut env, "outbox_event", "on_poison = 'park_key'");
     let failed = env.run_retrying_timeouts(INIT);
@@ -312,7 +312,7 @@ fn with_exactly_once_a_failure_after_the_kafka_commit_neither_duplicates_nor_los
     let unparked = "outbox_event WHERE order_id <> 3 OR revision < 682";
     assert_topic_has(&mut env, unparked);
 
-    env.sql("ALTER TABLE outbox_tailer.not_streamed DROP CONSTRAINT fails");
+    env.sql("ALTER TABLE outbox_tailer.published_row DROP CONSTRAINT fails");
     let report = json(&env, INIT);
     assert_eq!(
         report["existing_rows"],
@@ -517,7 +517,7 @@ fn a_row_that_the_broker_rejects_and_that_cannot_be_parked_does_not_count_as_pub
     let stopped = env.run_retrying_timeouts(INIT);
     assert_eq!(stopped.code, Some(3), "{stopped:#?}");
     env.sql("UPDATE outbox_event SET payload = '{}' WHERE revision = 31");
-    let recorded = "SELECT count(*) FROM outbox_tailer.not_streamed";
+    let recorded = "SELECT count(*) FROM outbox_tailer.published_row";
     // Keys 0 to 2 and four rows of key 3 precede it, and one of those is parked.
     assert_eq!(env.value::<i64>(recorded), 34);
     json(&env, INIT);

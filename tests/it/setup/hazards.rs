@@ -75,7 +75,8 @@ fn status_with(env: &TestEnv, text: &str) -> String {
 
 fn audited(env: &mut TestEnv, action: &str) -> String {
     env.value(&format!(
-        "SELECT detail->>'expired_events' FROM outbox_tailer.audit WHERE action = '{action}'"
+        "SELECT coalesce(detail->>'expired_events', expired_events::text)
+         FROM outbox_tailer.audit LEFT JOIN outbox_tailer.backfill USING (id) WHERE action = '{action}'"
     ))
 }
 

@@ -29,7 +29,7 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     let publication = env.publication.clone();
     let created = env.run_ok(&["init", "--wait", "100"]);
     let lines = [
-        "created schema outbox_tailer, version 4".to_owned(),
+        "created schema outbox_tailer, version 5".to_owned(),
         format!("created publication {publication} for \"public\".\"outbox_event\""),
         format!("created replication slot {slot}, position "),
     ];
@@ -1011,30 +1011,18 @@ fn a_least_privileged_role_runs_the_worker() {
     let mut env = TestEnv::new();
     owner(&mut env);
     env.init();
-    let name = format!("tailer_{}", env.database);
-    let grants = [
-        format!("USAGE ON SCHEMA outbox_tailer TO {name}"),
-        format!("SELECT ON outbox_tailer.schema_version TO {name}"),
-        format!("SELECT, UPDATE ON outbox_tailer.position TO {name}"),
-        format!("SELECT ON outbox_tailer.ownership TO {name}"),
-        format!("SELECT ON outbox_tailer.audit TO {name}"),
-        format!("SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO {name}"),
-    ];
-    env.sql(&format!("CREATE ROLE {name} LOGIN REPLICATION"));
-    env.log_in_as(&name);
-    // Each privilege is required, and a missing one is reported at startup.
-    for missing in 0..grants.len() {
-        for (n, grant) in grants.iter().enumerate() {
-            let statement = if n == missing {
-                format!("REVOKE {}", grant.replace(" TO ", " FROM "))
-            } else {
-                format!("GRANT {grant}")
-            };
-            env.sql(&statement);
-        }
-        env.assert_usage_error(&["run"], &["permission denied", "SQLSTATE 42501"]);
+    let name = env.log_in_as_tailer();
+    // A missing privilege is reported at startup.
+    for privilege in [
+        "UPDATE ON outbox_tailer.position",
+        "DELETE ON outbox_tailer.set_aside",
+        "SELECT ON outbox_tailer.skip",
+    ] {
+        env.sql(&format!("REVOKE {privilege} FROM {name}"));
+        let grant = format!(r#"GRANT {privilege} TO "{name}";"#);
+        env.assert_usage_error(&["run"], &[&grant]);
+        env.sql(&grant);
     }
-    env.sql(&format!("GRANT {}", grants.last().unwrap()));
     // The worker needs no SELECT on the outbox, because the rows come from the slot.
     let mut worker = env.start_and_deliver(3);
     // A refusal is recorded with the same privileges.
@@ -1062,10 +1050,6 @@ fn the_roles_of_the_container_stack_are_enough() {
     }
     let roles = std::fs::read_to_string(format!("{ROOT}/docker/roles.sql")).unwrap();
     let roles = roles
-        .replace(
-            "\\i /migrations/",
-            &format!("\\i {ROOT}/migrations/worker/"),
-        )
         .replace("/run/secrets", secrets.to_str().unwrap())
         .replace("DATABASE shop", &format!("DATABASE {}", env.database));
     let script = secrets.join("roles.sql");
@@ -1092,7 +1076,7 @@ fn the_roles_of_the_container_stack_are_enough() {
         env.log_in_as(name);
     };
     with_password(&mut env, "shop");
-    env.init_with(&["--sample"]);
+    env.init_with(&["--sample", "--worker-role", "tailer"]);
     with_password(&mut env, "tailer");
     let mut worker = env.start_streaming();
     let manual = std::fs::read_to_string(format!("{ROOT}/docs/setup.md")).unwrap();

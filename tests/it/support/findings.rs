@@ -65,6 +65,12 @@ pub fn fix_of(finding: &Value) -> String {
     Vec::from_iter(steps.iter().map(|step| step["text"].as_str().unwrap())).join("; ")
 }
 
+/// Grants the configured role what `check --for command` finds missing.
+pub fn grant_for(env: &TestEnv, command: &str) {
+    let found = findings(env, &["--for", command]);
+    apply_fixes(&env.postgres.url(&env.database), &found, &["privileges"]);
+}
+
 /// Runs the `GRANT` that `check` suggests for a role whose `prune` runs passes.
 pub fn grant_passes(env: &mut TestEnv) {
     let fix = fix_of(&finding(env, "prune", "verification_delayed").unwrap());

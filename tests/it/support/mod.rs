@@ -29,6 +29,7 @@ pub mod registry;
 pub mod released;
 pub mod reused_ids;
 pub mod routed;
+pub mod schema_4;
 pub mod security;
 pub mod sender;
 pub mod servers;

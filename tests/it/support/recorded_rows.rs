@@ -1,4 +1,4 @@
-//! Collects the audit records and the notes that the program stores while tests run, if
+//! Collects the audit records that the program stores while tests run, if
 //! `OUTBOX_COMPAT_RECORD_ROWS` names a folder for them. See `tests/compat/record-rows.sh`.
 
 use std::collections::BTreeMap;
@@ -16,18 +16,12 @@ SELECT concat_ws(' ', action, (SELECT string_agg(key, ' ' ORDER BY key) FROM jso
                                WHERE value::text NOT IN ('null', '""', '[]', '{}', '0', 'false')),
                  detail->'selection'->>'not_streamed'),
        jsonb_build_object('slot', slot, 'action', action, 'detail', detail)::text
-FROM outbox_tailer.audit WHERE split_part(slot, '/', 1) = $1 ORDER BY id"#;
+FROM outbox_tailer.audit WHERE slot = $1 ORDER BY id"#;
 
-/// Returns the shape and the text of each note. Only the notes of pruning have fixed names.
-const NOTES_SQL: &str = "
-SELECT concat_ws(' ', kind, CASE kind WHEN 'pruning' THEN split_part(slot, '/', 3) END, lsn <> '0/0'),
-       jsonb_build_object('slot', slot, 'lsn', lsn)::text
-FROM outbox_tailer.watermark, split_part(slot, '/', 2) kind WHERE starts_with(slot, $1 || '/') ORDER BY slot";
+/// The first line of each shape.
+static LINES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
-/// The first line of each shape, by file.
-static LINES: Mutex<BTreeMap<&str, BTreeMap<String, String>>> = Mutex::new(BTreeMap::new());
-
-/// Adds the rows of new shapes to the files. Some notes are short-lived, so it runs before each command.
+/// Adds the records of new shapes to the file.
 pub fn collect(env: &TestEnv) {
     let Some(folder) = std::env::var_os("OUTBOX_COMPAT_RECORD_ROWS") else {
         return;
@@ -39,16 +33,12 @@ pub fn collect(env: &TestEnv) {
     // A worker's default name has the host name.
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     let worker = format!("{}:", host.trim());
-    for (file, sql) in [("audit.jsonl", AUDIT_SQL), ("notes.jsonl", NOTES_SQL)] {
-        let rows = client.query(sql, &[&env.slot]).unwrap_or_default();
-        let mut files = LINES.lock().unwrap();
-        let lines = files.entry(file).or_default();
-        for row in rows {
-            let line = row.get::<_, &str>(1).replace(&env.database, "{name}");
-            let line = line.replace(&worker, "worker:") + "\n";
-            lines.entry(row.get(0)).or_insert(line);
-        }
-        let text = String::from_iter(lines.values().map(String::as_str));
-        std::fs::write(Path::new(&folder).join(file), text).unwrap();
+    let mut lines = LINES.lock().unwrap();
+    for row in client.query(AUDIT_SQL, &[&env.slot]).unwrap_or_default() {
+        let line = row.get::<_, &str>(1).replace(&env.database, "{name}");
+        let line = line.replace(&worker, "worker:") + "\n";
+        lines.entry(row.get(0)).or_insert(line);
     }
+    let text = String::from_iter(lines.values().map(String::as_str));
+    std::fs::write(Path::new(&folder).join("audit.jsonl"), text).unwrap();
 }

@@ -315,13 +315,14 @@ impl TestEnv {
     /// it, and returns its name.
     pub fn log_in_as_tailer(&mut self) -> String {
         let role = format!("tailer_{}", self.database);
-        self.sql(&format!(
-            "CREATE ROLE {role} LOGIN REPLICATION; GRANT USAGE ON SCHEMA outbox_tailer TO {role};
-             GRANT SELECT, UPDATE ON outbox_tailer.position, outbox_tailer.ownership TO {role};
-             GRANT SELECT ON outbox_tailer.schema_version, outbox_tailer.audit TO {role};
-             GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {role};
-             GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO {role}"
-        ));
+        let manual = include_str!("../../../docs/setup.md");
+        let (_, section) = manual.split_once("### Worker privileges").unwrap();
+        let grants = section.split("```").nth(1).unwrap();
+        let grants = grants
+            .replacen("sql", "", 1)
+            .replace("TO tailer", &format!("TO {role}"));
+        let create = format!("CREATE ROLE {role} LOGIN REPLICATION; {grants}");
+        self.connect().batch_execute(&create).unwrap();
         self.log_in_as(&role);
         role
     }
@@ -458,7 +459,7 @@ impl TestEnv {
             .map(|r| r.get(0))
             .collect();
         if self.value("SELECT to_regclass('outbox_tailer.audit') IS NOT NULL") {
-            let rows = "SELECT (to_jsonb(p) - CASE WHEN $1 THEN ARRAY['confirmed_lsn', 'committed_at', 'updated_at'] ELSE '{}' END)::text
+            let rows = "SELECT (to_jsonb(p) - CASE WHEN $1 THEN ARRAY['confirmed_lsn', 'last_commit_at', 'updated_at'] ELSE '{}' END)::text
                         FROM outbox_tailer.position p UNION ALL SELECT a::text FROM outbox_tailer.audit a
                         UNION ALL SELECT n::text FROM outbox_tailer.not_streamed n ORDER BY 1";
             all.extend(

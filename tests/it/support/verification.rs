@@ -87,7 +87,7 @@ pub fn next_pass(env: &mut TestEnv) -> Value {
     env.status()["verification"].take()
 }
 
-/// Returns the ids of the listed events. The list exists once the first pass has begun.
+/// Returns the ids of the events that passes have listed. The list exists once the first pass has begun.
 pub fn unverified_ids(env: &TestEnv) -> Vec<String> {
     let output = eventually("the first pass has begun", || {
         let output = env.run_retrying_timeouts(&["unverified", "--json"]);
@@ -96,6 +96,7 @@ pub fn unverified_ids(env: &TestEnv) -> Vec<String> {
     assert_eq!(output.code, Some(0), "{output:#?}");
     let list = output.json();
     let events = list["events"].as_array().unwrap().iter();
+    let events = events.filter(|event| event["verdict"] != "accounted_for");
     let mut ids = Vec::from_iter(events.map(|event| event["id"].as_str().unwrap().to_owned()));
     ids.sort();
     ids

@@ -111,8 +111,15 @@ fn no_step_for_the_events_of_a_gap_refuses_a_compacted_topic() {
     );
 
     let plan = env.run_ok(&Vec::from_iter(advised[0].split(' '))).stderr;
-    let release = plan.split('`').find(|text| text.starts_with("WITH"));
-    env.sql(release.expect(&plan));
+    let release = plan
+        .split('`')
+        .find_map(|text| text.strip_prefix("outbox-tailer unverified "));
+    let (selection, _) = release.expect(&plan).split_once(" --reason").unwrap();
+    env.run_ok(&Vec::from_iter(
+        ["unverified", "--reason", "a test"]
+            .into_iter()
+            .chain(selection.split(' ')),
+    ));
     assert_eq!(status_advice(&env, "not_streamed"), "");
     assert_eq!(env.topic.count(), 0);
     worker.stop();

@@ -55,6 +55,71 @@ fn a_limit_on_rows_does_not_change_what_a_pass_reads() {
 }
 
 #[apply(test)]
+fn skipped_and_never_streamed_rows_are_listed_and_released_only_by_name() {
+    let mut env = verifying(calm());
+    env.exempt(EVENTS, "no event is published");
+    env.exempt(POSITIONS, "the test advances the position");
+    env.insert(1, 2);
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    miss_event(&mut env);
+    let mut worker = env.start_streaming();
+    let skipped: String = env.value(
+        "INSERT INTO outbox_event VALUES (DEFAULT, 2, 1, 'Large', to_jsonb(repeat('x', 2000000))) RETURNING event_id::text",
+    );
+    worker.wait_for_refusal("poison");
+    env.wait_refusal_recorded();
+    env.run_ok(&["skip", &skipped]);
+    watermark_passed(&mut env);
+    next_pass(&mut env);
+    let count = |env: &TestEnv, filter: &[&str]| {
+        env.run_ok(&[&["unverified", "--json"], filter].concat())
+            .json()["count"]
+            .take()
+    };
+    assert_eq!(count(&env, &[]), 4);
+    assert_eq!(
+        count(&env, &["--verdict", "not_streamed", "--limit", "1"]),
+        2
+    );
+    assert_eq!(
+        count(&env, &["--table", "outbox_event", "--id", &skipped]),
+        1
+    );
+
+    const RELEASE: &[&str] = &["unverified", "--release", "--reason", "a test"];
+    env.assert_usage_error(
+        &[RELEASE, &["--id", &skipped]].concat(),
+        &["only if --verdict names them"],
+    );
+    let kept_after = |env: &mut TestEnv, filter: &[&str]| {
+        env.run_ok(&[RELEASE, filter].concat());
+        next_pass(env);
+        prune(env, &["--json"]).json()["kept"].take()
+    };
+    assert_eq!(
+        kept_after(&mut env, &[]),
+        json!({ "not_streamed": 2, "skipped": 1 })
+    );
+    assert_eq!(
+        kept_after(&mut env, &["--verdict", "not_streamed"]),
+        json!({ "skipped": 1 })
+    );
+
+    // A released skip stays a skip.
+    env.run_ok(&[RELEASE, &["--verdict", "skipped"]].concat());
+    assert_eq!(count(&env, &[]), 0);
+    assert!(
+        env.run_ok(&["repair"])
+            .stdout
+            .contains("nothing to repair among 1 event")
+    );
+    assert_eq!(env.status()["owed"]["skipped_events"], 0);
+    prune(&env, &[]);
+    assert_eq!((stored(&mut env).len(), env.topic.count()), (0, 0));
+    worker.stop();
+}
+
+#[apply(test)]
 fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
     let mut env = calm();
     env.exempt(EVENTS, "the test edits the topic");

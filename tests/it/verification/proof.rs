@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::findings::finding;
+use crate::support::findings::grant_for;
 use crate::support::monitoring::{assert_incomplete, wait_for_metric};
 use crate::support::oracle::Topic;
 use crate::support::proxied::hide_describe_configs;
@@ -14,6 +15,7 @@ use crate::support::pruning::{
     watermark_passed,
 };
 use crate::support::recovery::audited;
+use crate::support::schema_4;
 use crate::support::servers::{self, Postgres, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -135,12 +137,9 @@ fn the_command_compares_the_rows_that_no_pass_has_covered() {
 
     // A role that cannot record a pass deletes nothing, and is told how to change that.
     let owner = env.settings.url.clone();
-    let role = env.log_in_as_tailer();
+    env.log_in_as_tailer();
     let pruner = env.settings.url.clone();
-    env.sql(&format!(
-        "GRANT SELECT, DELETE ON outbox_event TO {role}; GRANT SELECT ON outbox_tailer.not_streamed TO {role};
-         GRANT INSERT ON outbox_tailer.audit TO {role}"
-    ));
+    grant_for(&env, "prune");
     let output = env.run(&["prune", "--retention", "0s"]);
     assert_eq!((output.code, stored(&mut env).len()), (Some(4), 6));
     assert!(
@@ -393,7 +392,7 @@ fn pruning_waits_while_passes_lack_a_privilege_or_fail_and_says_so() {
     prune_in_worker(&mut env);
     let role = init_worker_role(&mut env);
     env.sql(&format!(
-        "REVOKE ALL ON outbox_tailer.verification FROM {role};
+        "REVOKE INSERT, UPDATE ON outbox_tailer.verification FROM {role};
          ALTER TABLE outbox_tailer.verification ADD CONSTRAINT fails CHECK (verified_before = 0)"
     ));
     env.log_in_as(&role);
@@ -438,9 +437,9 @@ fn rows_that_earlier_passes_have_skipped_are_compared_and_the_others_count() {
     watermark_passed(&mut env);
     worker.stop();
     env.sql(&format!(
-        "INSERT INTO outbox_tailer.verification (slot, system_identifier, verified_before, tables)
-         SELECT slot || '/implicit', system_identifier, txid_current(), jsonb_build_array(jsonb_build_object(
-                  'oid', c.oid::bigint, 'id_column', 'event_id', 'written_by', pg_current_xact_id()::xid::text,
+        "INSERT INTO outbox_tailer.verification (slot, system_identifier, verified_before, verified_tables)
+         SELECT slot, system_identifier, txid_current(), jsonb_build_array(jsonb_build_object(
+                  'oid', c.oid::bigint, 'id_column', 'event_id',
                   'heaps', jsonb_build_array(jsonb_build_object('oid', c.oid::bigint, 'file', relfilenode::bigint, 'since', {since}))))
          FROM outbox_tailer.position, pg_class c WHERE relname = 'outbox_event'"
     ));
@@ -449,6 +448,28 @@ fn rows_that_earlier_passes_have_skipped_are_compared_and_the_others_count() {
     wait_pruned_to(&mut env, 1);
     assert_eq!(unverified_ids(&env), [missed]);
     worker.stop();
+}
+
+/// Passes of 1b62d7af without `verify.interval` went over such rows without listing them.
+#[apply(test)]
+fn the_rows_of_implicit_passes_are_compared_again_after_an_upgrade() {
+    let mut env = unjudged(calm());
+    env.init();
+    let missed = miss_event(&mut env);
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    watermark_passed(&mut env);
+    worker.stop();
+    schema_4::write(
+        &mut env,
+        "INSERT INTO outbox_tailer.verification (slot, system_identifier, verified_before, tables)
+         SELECT slot || '/implicit', system_identifier, txid_current(), jsonb_build_array(jsonb_build_object(
+                  'oid', c.oid::bigint, 'id_column', 'event_id', 'written_by', pg_current_xact_id()::xid::text,
+                  'heaps', jsonb_build_array(jsonb_build_object('oid', c.oid::bigint, 'file', relfilenode::bigint, 'since', 0))))
+         FROM outbox_tailer.position, pg_class c WHERE relname = 'outbox_event'",
+    );
+    assert_eq!(kept_unproven(&env), json!({ "unverified": 1 }));
+    assert_eq!(Vec::from_iter(stored(&mut env)), [missed]);
 }
 
 #[apply(test)]
@@ -466,7 +487,7 @@ fn a_backlog_beyond_the_limit_is_compared_in_steps() {
     env.insert_many(1, 60);
     wait_pruned_to(&mut env, 0);
     worker.stop();
-    env.sql("TRUNCATE outbox_tailer.verification");
+    env.sql("TRUNCATE outbox_tailer.verification CASCADE");
     // The stream misses these rows, which is much faster than publishing them. Retention explains that.
     env.sql(&format!(
         "INSERT INTO outbox_event SELECT gen_random_uuid(), 1, n, 'T', '1' FROM generate_series(2, {ROWS}) n"
@@ -555,7 +576,7 @@ fn with_a_row_filter_only_updated_rows_that_have_a_record_are_pruned() {
 
     // Neither the statistics nor the passes' records are needed to keep the row.
     env.sql(
-        "SELECT pg_stat_reset(); TRUNCATE outbox_tailer.verification, outbox_tailer.unverified",
+        "SELECT pg_stat_reset(); TRUNCATE outbox_tailer.verification, outbox_tailer.unverified CASCADE",
     );
     prune_leaving_unproven(&env, &[]);
     assert_eq!(Vec::from_iter(stored(&mut env)), [draft]);

@@ -29,8 +29,7 @@ fn wait_for_pass(env: &mut TestEnv) {
 /// Makes the last pass an hour old, which a worker reads at its next session.
 fn backdate_pass(env: &mut TestEnv) {
     env.sql(
-        "UPDATE outbox_tailer.verification SET finished_at = now() - interval '1 hour',
-           tables = jsonb_set(tables, '{0,written_by}', to_jsonb(pg_current_xact_id()::xid::text))",
+        "UPDATE outbox_tailer.verification SET finished_at = now() - interval '1 hour', written_by = DEFAULT",
     );
 }
 

@@ -122,7 +122,7 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
     assert_eq!(named(&verify(&env, &[], 3)), lines(&expected[1..5]));
     env.run_ok(&["repair", "--different"]);
     assert_eq!(named(&verify(&env, &[], 3)), lines(&expected[4..5]));
-    let audited = "SELECT sum((detail->>'published')::int) FROM outbox_tailer.audit WHERE action = 'backfill'";
+    let audited = "SELECT sum(published)::bigint FROM outbox_tailer.backfill";
     assert_eq!(env.value::<i64>(audited), 5);
     worker.stop();
 }

@@ -59,7 +59,12 @@ spec:
     - name: {{ .component }}
       image: {{ printf "%s:%s" $image.repository ($image.tag | default .root.Chart.AppVersion) | quote }}
       imagePullPolicy: {{ $image.pullPolicy }}
-      {{- $command := ternary (concat (list "init" "--worker-role" $s.workerRole "--json") ($s.init.args | default list)) (list "run") $isJob }}
+      {{- $init := list "init" "--worker-role" $s.workerRole "--json" }}
+      {{- /* The streams of a database share one schema, and this release replaces the workers of all of them. */}}
+      {{- range (include "outbox-tailer.streams" .root | fromJson).streams }}
+      {{- if and (ne .name $s.name) (eq .host $s.host) (eq .database $s.database) }}{{ $init = concat $init (list "--also-upgrade" .slot) }}{{ end }}
+      {{- end }}
+      {{- $command := ternary (concat $init ($s.init.args | default list)) (list "run") $isJob }}
       {{- if and (eq .component "command") (not .args) }}{{ $command = toStrings .root.Values.command.args }}{{ end }}
       args: {{ concat (list "--config" "/etc/outbox-tailer/outbox-tailer.toml") (.args | default (concat (list "--log-format" "json") $command)) | toJson }}
       {{- with $s.env }}

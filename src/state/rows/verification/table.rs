@@ -41,7 +41,7 @@ pub(crate) struct VerifiedTable {
     /// The table itself, or its leaf partitions.
     #[serde(default)]
     pub heaps: Vec<VerifiedHeap>,
-    #[serde(default)]
+    #[serde(skip)]
     pub incomparable: Incomparable,
     /// The detached partitions of which no row is left to compare.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -49,13 +49,16 @@ pub(crate) struct VerifiedTable {
 }
 
 /// The rows that passes could no longer compare. The ranges can include others, which are kept too.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Incomparable {
     /// Their transaction ids, in ascending order.
     ranges: Vec<Range<FullXid>>,
     /// The slot's [last release](super::last_release) before them. A later one releases them.
     after_release: i64,
 }
+
+/// A row of `outbox_tailer.incomparable`: the table's OID, the range, and the last release before it.
+pub(super) type StoredRange = (u32, FullXid, FullXid, i64);
 
 impl Incomparable {
     pub(crate) fn add(&mut self, xids: Range<FullXid>, last_release: i64) {
@@ -182,6 +185,12 @@ impl VerifiedTable {
                 (heap.since, heap.earlier) = (FullXid::ZERO, Vec::new());
             }
         }
+    }
+
+    pub(super) fn stored_ranges(&self) -> impl Iterator<Item = StoredRange> {
+        let release = self.incomparable.after_release;
+        let ranges = self.incomparable.ranges.iter();
+        ranges.map(move |xids| (self.oid, xids.start, xids.end, release))
     }
 
     pub(crate) fn has_backlog(&self) -> bool {

@@ -2,8 +2,8 @@
 //!
 //! An audit record has the `topic` setting of each `[[outbox]]` entry, called its route. A running
 //! worker keeps its old route after `init`, so a change takes effect only when a worker starts with
-//! the new one. That worker stores a note with the transaction that last moved the position: earlier
-//! workers have confirmed only rows of older transactions.
+//! the new one. That worker stores the transaction that last moved the position in table
+//! `outbox_tailer.destination_start`: earlier workers have confirmed only rows of older transactions.
 //!
 //! The same holds for an entry's format: the settings by which the record of a row is recognized.
 //!
@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use tokio_postgres::types::Json;
 
 use super::row::PositionRow;
@@ -23,12 +24,13 @@ use crate::core::quote::Command;
 use crate::core::{Diagnostic, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::xid::{CYCLE, FullXid, full_xid};
+use crate::postgres::xid::{FullXid, full_xid};
 use crate::state::audit::{
-    AcceptedChange, AuditAction, Destinations, READ, WRITE, actions_sql, insert_selected_sql,
-    last_sql, with_keys,
+    self, AcceptedChange, AuditAction, Destinations, READ, actions_sql, last_sql,
 };
-use crate::state::notes::{NoteKind, hashed_name};
+use crate::state::dating;
+
+const TRACK_STARTS: &str = "read or record the topic settings that workers have used";
 
 /// A part of an `[[outbox]]` entry whose changes are recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,18 +105,11 @@ impl EarlierDestinations {
 impl Destinations {
     /// Reads the newest record of a slot. It is empty if only earlier releases have run `init`.
     pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Self> {
-        let sql = last_sql(
-            &with_keys!(Destinations { xid } =>
-                "detail, (xmin::text::bigint = (detail->>'{xid}')::bigint % {CYCLE}) IS TRUE"
-            ),
-            "action = 'destinations'",
-        );
+        let columns = format!("detail, {} IS NOT NULL", dating::exact("a"));
+        let sql = last_sql(&columns, "action = 'destinations'");
         let found: Option<(Json<Self>, bool)> = client.optional(READ, &sql, &[&slot]).await?;
         Ok(match found {
-            Some((Json(recorded), true)) => Self {
-                xid: None,
-                ..recorded
-            },
+            Some((Json(recorded), true)) => recorded,
             // The record was copied from another server, whose transaction ids mean nothing here.
             Some((
                 Json(Self {
@@ -230,9 +225,9 @@ impl Destinations {
         })
     }
 
-    /// Copies the note of each accepted route to the map that extends it, which is about to be recorded.
+    /// Copies the start of each accepted route to the map that extends it, which is about to be recorded.
     /// Otherwise, the last change of topic would seem to take effect only with the next worker.
-    pub(crate) async fn copy_notes(&self, client: &impl Query, config: &Config) -> Result<()> {
+    pub(crate) async fn copy_starts(&self, client: &impl Query, config: &Config) -> Result<()> {
         let configured = Setting::Route.configured(config);
         let mut extended = self.in_use(Setting::Route, config);
         extended.retain(|entry, accepted| *accepted != configured[entry]);
@@ -240,27 +235,24 @@ impl Destinations {
             return Ok(());
         }
         let slot = &config.postgres.slot;
-        let notes = NoteKind::Route.read(client, slot).await?;
-        let copies = Vec::from_iter(extended.iter().filter_map(|(entry, accepted)| {
-            let note = notes.get(&note_name(entry, accepted))?;
-            Some((note_name(entry, &configured[entry]), note))
-        }));
-        NoteKind::Route.write(client, slot, copies).await
+        let starts = read_starts(client, slot).await?;
+        for (entry, accepted) in &extended {
+            if let Some(&start) = starts.get(&setting_hash(entry, accepted)) {
+                let hash = setting_hash(entry, &configured[entry]);
+                store_start(client, slot, &[&hash], start).await?;
+            }
+        }
+        Ok(())
     }
 
-    /// Writes the audit record, and deletes the notes of other routes and formats.
+    /// Writes the audit record, and deletes the starts of other routes and formats.
     pub(crate) async fn record(&self, client: &impl Query, slot: &str) -> Result<()> {
-        let detail = with_keys!(Destinations { xid } =>
-            "$2::jsonb || jsonb_build_object('{xid}', pg_current_xact_id()::text)"
-        );
-        let sql = insert_selected_sql::<Self>("$1::text", &detail);
-        client.write(WRITE, &sql, &[&slot, &Json(self)]).await?;
-        let notes = NoteKind::Route.read(client, slot).await?;
-        delete_notes_except(client, slot, &notes, &self.note_names()).await
+        audit::record(client, slot, self).await?;
+        delete_starts_except(client, slot, &self.setting_hashes()).await
     }
 
-    fn note_names(&self) -> BTreeSet<String> {
-        let name = |(entry, route): (&String, &String)| note_name(entry, route);
+    fn setting_hashes(&self) -> BTreeSet<String> {
+        let name = |(entry, route): (&String, &String)| setting_hash(entry, route);
         self.routes.iter().chain(&self.formats).map(name).collect()
     }
 
@@ -278,7 +270,7 @@ impl Destinations {
         if self.changes.is_empty() && self.format_changes.is_empty() {
             return Ok(earlier);
         }
-        let notes = NoteKind::Route.read(client, &config.postgres.slot).await?;
+        let starts = read_starts(client, &config.postgres.slot).await?;
         for setting in Setting::ALL {
             let (accepted, changes) = self.of(setting);
             for (entry, value) in self.in_use(setting, config) {
@@ -286,15 +278,14 @@ impl Destinations {
                 let Some(change) = changes.get(&entry).filter(|_| is_accepted) else {
                     continue;
                 };
-                let noted = notes.get(&note_name(&entry, &value));
-                let before = match noted.and_then(|note| parse_note(note)) {
-                    Some((before, switched_at)) => {
+                let before = match starts.get(&setting_hash(&entry, &value)) {
+                    Some(&(before, switched_at)) => {
                         let latest = earlier.switched_at.entry(entry.clone()).or_default();
                         *latest = FullXid(switched_at).max(*latest);
                         before
                     }
                     None if row.instance.is_some() && row.instance == change.instance => i64::MAX,
-                    // The new session might be that of a release which stores no note.
+                    // The new session might be that of a release which stores no start.
                     None => change.xid,
                 };
                 earlier.by_entry.insert((setting, entry), before);
@@ -366,7 +357,7 @@ pub(crate) fn describe_route(table: &TableConfig) -> String {
     format!("{} goes to {}", quote::text(&entry), quote::text(&topic))
 }
 
-/// Notes that a worker which holds the slot starts with the configured routes and formats. Earlier
+/// Records that a worker which holds the slot starts with the configured routes and formats. Earlier
 /// workers have published only rows below transaction `published_before`.
 pub(crate) async fn note_start(
     client: &impl Query,
@@ -379,46 +370,72 @@ pub(crate) async fn note_start(
     for setting in Setting::ALL {
         let (accepted, changes) = recorded.of(setting);
         for (entry, value) in recorded.in_use(setting, config) {
-            begun.insert(note_name(&entry, &value));
+            begun.insert(setting_hash(&entry, &value));
             // A value that was never accepted also ends the time of the earlier ones.
             if let Some((change, accepted)) = changes.get(&entry).zip(accepted.get(&entry))
                 && !change.earlier.is_empty()
                 && !change.earlier.contains(&value)
             {
-                begun.insert(note_name(&entry, accepted));
+                begun.insert(setting_hash(&entry, accepted));
             }
         }
     }
-    let notes = NoteKind::Route.read(client, slot).await?;
-    let new = Vec::from_iter(begun.iter().filter(|name| !notes.contains_key(*name)));
+    let starts = read_starts(client, slot).await?;
+    let new = Vec::from_iter(begun.iter().filter(|hash| !starts.contains_key(*hash)));
     if !new.is_empty() {
-        let value = format!("{published_before} {}", widen_or_next(client, None).await?);
-        let new = Vec::from_iter(new.into_iter().map(|name| (name, &value)));
-        NoteKind::Route.write(client, slot, new).await?;
+        let start = (published_before.0, widen_or_next(client, None).await?);
+        store_start(client, slot, &new, start).await?;
     }
-    begun.extend(recorded.note_names());
-    delete_notes_except(client, slot, &notes, &begun).await
+    begun.extend(recorded.setting_hashes());
+    delete_starts_except(client, slot, &begun).await
 }
 
-async fn delete_notes_except(
+/// The transaction that had last moved the position when a worker first used a setting, and the next one.
+type Start = (i64, i64);
+
+/// Returns the stored starts, by their [`setting_hash`].
+async fn read_starts(client: &impl Query, slot: &str) -> Result<BTreeMap<String, Start>> {
+    let sql = "SELECT setting_hash, published_before, started_at_xid FROM outbox_tailer.destination_start WHERE slot = $1";
+    let rows = client.rows(TRACK_STARTS, sql, &[&slot]).await?.into_iter();
+    Ok(rows
+        .map(|(hash, before, next)| (hash, (before, next)))
+        .collect())
+}
+
+async fn store_start(
     client: &impl Query,
     slot: &str,
-    notes: &BTreeMap<String, String>,
+    hashes: &[&String],
+    (before, next): Start,
+) -> Result<()> {
+    let sql = "INSERT INTO outbox_tailer.destination_start SELECT $1, unnest($2::text[]), $3, $4
+               ON CONFLICT (slot, setting_hash) DO UPDATE SET published_before = $3, started_at_xid = $4";
+    client
+        .write(TRACK_STARTS, sql, &[&slot, &hashes, &before, &next])
+        .await
+}
+
+async fn delete_starts_except(
+    client: &impl Query,
+    slot: &str,
     kept: &BTreeSet<String>,
 ) -> Result<()> {
-    let others = notes.keys().filter(|name| !kept.contains(*name));
-    let others = Vec::from_iter(others.map(String::as_str));
-    NoteKind::Route.delete(client, slot, &others).await
+    let sql =
+        "DELETE FROM outbox_tailer.destination_start WHERE slot = $1 AND setting_hash <> ALL ($2)";
+    client
+        .write(TRACK_STARTS, sql, &[&slot, &Vec::from_iter(kept)])
+        .await
 }
 
-/// Returns the transaction that had last moved the position when the note was stored, and the next one.
-fn parse_note(note: &str) -> Option<(i64, i64)> {
-    let (before, next) = note.split_once(' ')?;
-    before.parse().ok().zip(next.parse().ok())
+/// Names an entry's route or format, which can be too long for an index.
+fn setting_hash(entry: &str, value: &str) -> String {
+    stored_hash(&format!("{entry}\0{value}"))
 }
 
-fn note_name(entry: &str, value: &str) -> String {
-    hashed_name(&format!("{entry}\0{value}"))
+/// Returns the hash that stands for the description of some settings. It must not change.
+pub(in crate::state) fn stored_hash(text: &str) -> String {
+    let hash = Sha256::digest(text);
+    String::from_iter(hash[..16].iter().map(|byte| format!("{byte:02x}")))
 }
 
 /// Widens a 32-bit transaction id. Without one, returns an id above those of all ended transactions.

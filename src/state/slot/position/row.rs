@@ -156,11 +156,11 @@ impl PositionRow {
 /// A slot without a row needs a setup instead. Advising `init` for it would start a stream beside pollers.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     let shape = Shape::read(client).await?;
-    if shape == Shape::Earlier && read_unchecked(client, slot).await?.is_none() {
+    if shape == Shape::Earlier && read_unchecked(client, slot, shape).await?.is_none() {
         return Ok(None);
     }
     shape.require_current()?;
-    read_unchecked(client, slot).await
+    read_unchecked(client, slot, shape).await
 }
 
 /// Works like [`read`], for a command that needs a slot that `init` has set up.
@@ -173,7 +173,7 @@ pub(crate) async fn require(client: &impl Query, slot: &str) -> Result<PositionR
     })
 }
 
-/// Reads the position row even before an upgrade, which does not change this table. Without the
+/// Reads the position row even before an upgrade, which keeps this table. Without the
 /// schema, there is no row.
 pub(crate) async fn read_to_migrate(
     client: &impl Query,
@@ -181,15 +181,19 @@ pub(crate) async fn read_to_migrate(
 ) -> Result<Option<PositionRow>> {
     match Shape::read(client).await? {
         Shape::Missing => Ok(None),
-        Shape::Earlier | Shape::Current => read_unchecked(client, slot).await,
+        shape => read_unchecked(client, slot, shape).await,
     }
 }
 
-async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
+async fn read_unchecked(
+    client: &impl Query,
+    slot: &str,
+    shape: Shape,
+) -> Result<Option<PositionRow>> {
     let sql = format!(
         "SELECT *, {} AS seal, {} AS partitioners, ({}) AS sender, {WRITTEN_BY_SQL} AS written_by
          FROM outbox_tailer.position WHERE slot = $1",
-        seal_sql(),
+        seal_sql(shape),
         partitioners_sql(),
         sender_sql()
     );
@@ -248,7 +252,7 @@ pub(crate) async fn read_view(
     slot: &str,
     to_local_clock: impl Fn(SystemTime) -> SystemTime,
 ) -> Option<PositionView> {
-    let sql = "SELECT confirmed_lsn AS confirmed, updated_at, committed_at, instance, epoch
+    let sql = "SELECT confirmed_lsn AS confirmed, updated_at, last_commit_at AS committed_at, instance, epoch
                FROM outbox_tailer.position WHERE slot = $1";
     let mut view: PositionView = client
         .optional("read the position row", sql, &[&slot])

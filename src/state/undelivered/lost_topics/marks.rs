@@ -1,96 +1,66 @@
-//! The notes that say how far each partition has reached: `<slot>/offset/<topic>/<partition>/<end offset>`.
+//! Table `outbox_tailer.topic_offset`: how far each partition has reached.
 //!
-//! A publisher stores the end offsets that Kafka has acknowledged. A verification pass stores the end of the last record that it
-//! has read, and that record's hash in column `lsn`, which is otherwise 0. Both are notes of one kind and name, so that whatever
-//! forgets a topic's offsets, in any release, forgets all of them.
+//! A publisher stores the end offsets that Kafka has acknowledged. A verification pass stores the offset and the hash
+//! of the last record that it has read. Both write their rows in the order of the primary key, so they cannot deadlock.
 
-use serde_json::{Value, json};
-use tokio_postgres::types::Json;
-
-use crate::core::Lsn;
 use crate::error::Result;
 use crate::kafka::reading::offsets::last_records::{LastRecord, LastRecords};
-use crate::kafka::reading::offsets::{PartitionOffsets, UnstoredOffsets, raise};
-use crate::postgres::Query;
-use crate::state::notes::NoteKind;
+use crate::kafka::reading::offsets::{PartitionOffsets, raise};
+use crate::postgres::{Query, apply, from_row};
 
-/// The path of a note's topic and partition in a JSON parameter. A join could take quadratic time.
-const PATH: &str = "ARRAY[split_part(slot, '/', 3), split_part(slot, '/', 4)]";
+const WRITE: &str = "record the offsets of the topics";
+
+#[apply(from_row)]
+struct StoredPartition {
+    topic: String,
+    partition: i32,
+    end_offset: Option<i64>,
+    last_record_offset: Option<i64>,
+    last_record_hash: Option<i64>,
+}
 
 /// Returns the highest stored end offset of each partition, and the last records.
 pub(super) async fn read(
     client: &impl Query,
     slot: &str,
 ) -> Result<(PartitionOffsets, LastRecords)> {
-    let sql = "SELECT substr(slot, length($1) + 1), lsn FROM outbox_tailer.watermark WHERE starts_with(slot, $1)";
-    let (what, prefix) = (NoteKind::Offset.what("read"), NoteKind::Offset.prefix(slot));
-    let rows: Vec<(String, Lsn)> = client.rows(&what, sql, &[&prefix]).await?;
+    let sql = "SELECT * FROM outbox_tailer.topic_offset WHERE slot = $1";
+    let what = "read the stored offsets of the topics";
     let (mut ends, mut records) = (PartitionOffsets::new(), LastRecords::new());
-    for (note, hash) in rows {
-        let Some((topic, partition, end)) = parse(&note) else {
-            continue;
-        };
-        raise(&mut ends, topic, partition, end);
-        if let hash @ 1.. = u64::from(hash) {
-            let record = LastRecord {
-                offset: end - 1,
-                hash,
-            };
-            records
-                .entry(topic.to_owned())
-                .or_default()
-                .insert(partition, record);
+    for row in client.rows::<StoredPartition>(what, sql, &[&slot]).await? {
+        let after_record = row.last_record_offset.map(|offset| offset + 1);
+        if let Some(end) = row.end_offset.max(after_record) {
+            raise(&mut ends, &row.topic, row.partition, end);
+        }
+        if let Some((offset, hash)) = row.last_record_offset.zip(row.last_record_hash) {
+            let hash = hash.cast_unsigned();
+            let of_topic = records.entry(row.topic).or_default();
+            of_topic.insert(row.partition, LastRecord { offset, hash });
         }
     }
     Ok((ends, records))
 }
 
-fn parse(note: &str) -> Option<(&str, i32, i64)> {
-    let (topic, value) = note.split_once('/')?;
-    let (partition, end) = value.split_once('/')?;
-    Some((topic, partition.parse().ok()?, end.parse().ok()?))
-}
-
 /// Stores end offsets in one statement. It keeps a higher one that another publisher has stored.
-///
-/// It deletes the replaced notes by their names, because the index serves a prefix only in collation
-/// `C`, and then visits every dead note. The table is scanned only if one of them is not there.
 pub(super) async fn store_ends(
     client: &impl Query,
     slot: &str,
-    new: &UnstoredOffsets,
+    ends: &PartitionOffsets,
 ) -> Result<()> {
-    if new.ends.is_empty() {
+    if ends.is_empty() {
         return Ok(());
     }
-    let sql = format!(
-        "WITH new AS ({}),
-         replaced AS (DELETE FROM outbox_tailer.watermark WHERE slot = ANY (ARRAY({})) AND lsn = '0/0' RETURNING 1),
-         searched AS (
-           DELETE FROM outbox_tailer.watermark
-           WHERE (SELECT count(*) FROM replaced) < (SELECT count(*) FROM new)
-             AND CASE WHEN starts_with(slot, $1) AND lsn = '0/0' THEN split_part(slot, '/', 5)::bigint < ($2::jsonb #>> {PATH})::bigint END)
-         INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
-         SELECT name, '0/0', '1:1:', 'epoch' FROM new ON CONFLICT DO NOTHING",
-        names_sql("$2"),
-        names_sql("$3"),
-    );
-    let (what, prefix) = (
-        NoteKind::Offset.what("record"),
-        NoteKind::Offset.prefix(slot),
-    );
-    let (ends, replaced) = (Json(&new.ends), Json(&new.replaced));
+    let sql =
+        "INSERT INTO outbox_tailer.topic_offset AS stored (slot, topic, partition, end_offset)
+               SELECT $1::text, * FROM unnest($2::text[], $3::integer[], $4::bigint[])
+               ON CONFLICT (slot, topic, partition) DO UPDATE SET end_offset = excluded.end_offset
+               WHERE (stored.end_offset >= excluded.end_offset) IS NOT TRUE";
+    let (topics, partitions, ends): (Vec<&String>, Vec<i32>, Vec<i64>) = (ends.iter())
+        .flat_map(|(topic, ends)| ends.iter().map(move |(at, end)| (topic, at, end)))
+        .collect();
     client
-        .write(&what, &sql, &[&prefix, &ends, &replaced])
+        .write(WRITE, sql, &[&slot, &topics, &partitions, &ends])
         .await
-}
-
-/// Returns a query for the names of the notes of some [`PartitionOffsets`]. `$1` is their prefix.
-fn names_sql(offsets: &str) -> String {
-    format!(
-        "SELECT $1::text || concat_ws('/', t.key, p.key, p.value) AS name
-         FROM jsonb_each({offsets}::jsonb) t, jsonb_each_text(t.value) p"
-    )
 }
 
 /// Replaces the last records of these partitions with other ones, in one statement.
@@ -102,25 +72,23 @@ pub(super) async fn store_last_records(
     if records.is_empty() {
         return Ok(());
     }
-    let mut notes = Value::Null;
-    for (topic, records) in records {
-        for (partition, record) in records {
-            let hash = Lsn::from(record.hash).to_string();
-            notes[topic][partition.to_string()] = json!({ "end": record.offset + 1, "hash": hash });
-        }
-    }
-    let sql = format!(
-        "WITH replaced AS (
-           DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND lsn <> '0/0' AND $2::jsonb #> {PATH} IS NOT NULL)
-         INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
-         SELECT $1 || concat_ws('/', t.key, p.key, p.value->>'end'), (p.value->>'hash')::pg_lsn, '1:1:', 'epoch'
-         FROM jsonb_each($2) t, jsonb_each(t.value) p ON CONFLICT DO NOTHING"
-    );
-    let (what, prefix) = (
-        NoteKind::Offset.what("record"),
-        NoteKind::Offset.prefix(slot),
-    );
-    client.write(&what, &sql, &[&prefix, &notes]).await
+    let sql = "INSERT INTO outbox_tailer.topic_offset (slot, topic, partition, last_record_offset, last_record_hash)
+               SELECT $1::text, * FROM unnest($2::text[], $3::integer[], $4::bigint[], $5::bigint[])
+               ON CONFLICT (slot, topic, partition) DO UPDATE
+               SET last_record_offset = excluded.last_record_offset, last_record_hash = excluded.last_record_hash";
+    let (topics, partitions, offsets, hashes): (Vec<&String>, Vec<i32>, Vec<i64>, Vec<i64>) =
+        (records.iter())
+            .flat_map(|(topic, records)| {
+                (records.iter()).map(move |(at, it)| (topic, at, it.offset, it.hash.cast_signed()))
+            })
+            .collect();
+    client
+        .write(
+            WRITE,
+            sql,
+            &[&slot, &topics, &partitions, &offsets, &hashes],
+        )
+        .await
 }
 
 /// Deletes the last records of a topic, and keeps its acknowledged offsets.
@@ -129,9 +97,12 @@ pub(super) async fn delete_last_records(
     slot: &str,
     topic: &str,
 ) -> Result<()> {
-    let sql = "DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND lsn <> '0/0'";
-    let prefix = format!("{}{topic}/", NoteKind::Offset.prefix(slot));
-    client
-        .write(&NoteKind::Offset.what("delete"), sql, &[&prefix])
-        .await
+    let sql = "UPDATE outbox_tailer.topic_offset SET last_record_offset = NULL, last_record_hash = NULL WHERE slot = $1 AND topic = $2";
+    client.write(WRITE, sql, &[&slot, &topic]).await
+}
+
+/// Deletes the offsets and last records of these topics, or of all.
+pub(super) async fn delete(client: &impl Query, slot: &str, topics: Option<&[&str]>) -> Result<()> {
+    let sql = "DELETE FROM outbox_tailer.topic_offset WHERE slot = $1 AND ($2::text[] IS NULL OR topic = ANY ($2))";
+    client.write(WRITE, sql, &[&slot, &topics]).await
 }

@@ -1,13 +1,7 @@
 //! Remembers which existing rows of a table `init` has published, until the table is streamed.
 //!
-//! The digests of the rows are kept in `outbox_tailer.not_streamed`, under names that no slot can
-//! have (see [`crate::state::undelivered::quarantine::staging_name`]), so no other query sees them.
-//!
-//! | column `slot` | column `event_id` | meaning |
-//! |---|---|---|
-//! | `SLOT/published` | the digest | the row is in Kafka, or is quarantined |
-//! | `SLOT/sending` | `BATCH:NUMBER:DIGEST` | the row is in a Kafka transaction whose outcome is not recorded yet |
-//!
+//! Table `outbox_tailer.published_row` has the digests of the rows that are in Kafka or are quarantined.
+//! Table `outbox_tailer.sending_row` has those of a Kafka transaction whose outcome is not recorded yet.
 //! The slot's newest `publish-existing` audit record has the [`Destination`] of these rows.
 
 use postgres_protocol::escape::escape_literal;
@@ -17,9 +11,9 @@ use crate::error::Result;
 use crate::kafka::reading::offsets::checks::Destination;
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{self, PublishExistingDetail};
-use crate::state::schema;
+use crate::state::schema::{self, Shape};
 
-const TRACK: &str = "track the published rows in outbox_tailer.not_streamed";
+const TRACK: &str = "track the published rows in outbox_tailer.published_row";
 
 /// Returns an SQL condition that a row is not recorded as published, or `None` if no row of the
 /// table is. `digest` is an SQL expression.
@@ -29,25 +23,25 @@ pub(crate) async fn is_unpublished(
     table: u32,
     digest: &str,
 ) -> Result<Option<String>> {
-    if !schema::exists(client).await? {
+    if Shape::read(client).await? != Shape::Current {
         return Ok(None);
     }
     let rows = format!(
-        "SELECT FROM outbox_tailer.not_streamed n WHERE n.slot = {} AND n.table_oid = {table}::oid",
-        escape_literal(&format!("{slot}/published"))
+        "SELECT FROM outbox_tailer.published_row n WHERE n.slot = {} AND n.table_oid = {table}::oid",
+        escape_literal(slot)
     );
     let any: bool = client
         .one(TRACK, &format!("SELECT EXISTS ({rows})"), &[])
         .await?;
     // OFFSET keeps this an index lookup for each row, although the statistics predate these rows.
-    Ok(any.then(|| format!("NOT EXISTS ({rows} AND n.event_id = {digest} OFFSET 0)")))
+    Ok(any.then(|| format!("NOT EXISTS ({rows} AND n.digest = {digest} OFFSET 0)")))
 }
 
 /// Returns where the slot's recorded rows were published. It is empty if there are none.
 pub(crate) async fn destination(client: &impl Query, slot: &str) -> Result<Destination> {
     let sql = audit::last_sql(
         "detail",
-        "action = 'publish-existing' AND EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 || '/published')",
+        "action = 'publish-existing' AND EXISTS (SELECT FROM outbox_tailer.published_row WHERE slot = $1)",
     );
     let found = client.optional(TRACK, &sql, &[&slot]).await?;
     Ok(found
@@ -65,10 +59,10 @@ pub(crate) async fn record(
 ) -> Result<()> {
     let noted = audit::insert_selected_sql::<PublishExistingDetail>("$1::text", "$4::jsonb");
     let sql = format!(
-        "WITH ended AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending'),
+        "WITH ended AS (DELETE FROM outbox_tailer.sending_row WHERE slot = $1::text),
          noted AS ({noted} WHERE cardinality($2::oid[]) > 0)
-         INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
-         SELECT $1::text || '/published', r.* FROM unnest($2::oid[], $3::text[]) r ON CONFLICT DO NOTHING"
+         INSERT INTO outbox_tailer.published_row
+         SELECT $1, r.* FROM unnest($2::oid[], $3::text[]) r ON CONFLICT DO NOTHING"
     );
     let detail = PublishExistingDetail {
         destination: destination.clone(),
@@ -86,9 +80,8 @@ pub(crate) async fn begin_batch(
     tables: &[u32],
     digests: &[&str],
 ) -> Result<()> {
-    let sql = "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
-               SELECT $1::text || '/sending', r.oid, concat_ws(':', $2::text, r.number, r.digest)
-               FROM unnest($3::oid[], $4::text[]) WITH ORDINALITY r (oid, digest, number)";
+    let sql = "INSERT INTO outbox_tailer.sending_row
+               SELECT $1, $2, r.number, r.oid, r.digest FROM unnest($3::oid[], $4::text[]) WITH ORDINALITY r (oid, digest, number)";
     client
         .write(TRACK, sql, &[&slot, &batch, &tables, &digests])
         .await
@@ -105,25 +98,27 @@ pub(crate) struct SentRow {
 
 /// Returns the rows of the batch that has not ended, if there is one.
 pub(crate) async fn unfinished_batch(client: &impl Query, slot: &str) -> Result<Vec<SentRow>> {
-    let sql = "SELECT split_part(event_id, ':', 1) AS batch, split_part(event_id, ':', 2)::bigint AS number,
-                      table_oid::oid AS \"table\", split_part(event_id, ':', 3) AS digest
-               FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending'";
+    let sql = r#"SELECT batch, number, table_oid::oid AS "table", digest FROM outbox_tailer.sending_row WHERE slot = $1"#;
     client.rows(TRACK, sql, &[&slot]).await
 }
 
 /// Forgets the rows of the tables that the slot now streams, and of dropped tables.
 pub(crate) async fn forget_finished(client: &impl Query, slot: &str) -> Result<()> {
-    // An `init` that has nothing to do also works with the worker's role.
-    let may = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'DELETE')";
-    if !client.one::<bool>(TRACK, may, &[]).await? {
-        return Ok(());
+    for table in ["published_row", "sending_row"] {
+        let finished = format!(
+            "FROM outbox_tailer.{table} n
+             WHERE n.slot = $1
+               AND (n.table_oid IN (SELECT (t.value->>'oid')::oid FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t WHERE p.slot = $1)
+                    OR NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = n.table_oid))"
+        );
+        // An `init` that has nothing to do writes nothing, so that it also works with the worker's role.
+        let any = format!("SELECT EXISTS (SELECT {finished})");
+        if client.one(TRACK, &any, &[&slot]).await? {
+            let delete = format!("DELETE {finished}");
+            client.write(TRACK, &delete, &[&slot]).await?;
+        }
     }
-    let sql = "DELETE FROM outbox_tailer.not_streamed n
-               WHERE n.slot IN ($1::text || '/published', $1::text || '/sending')
-                 AND (n.table_oid IN (SELECT (t.value->>'oid')::oid FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t
-                                      WHERE p.slot = $1::text)
-                      OR NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = n.table_oid))";
-    client.write(TRACK, sql, &[&slot]).await
+    Ok(())
 }
 
 /// Forgets all rows of a slot, so that they are published again.

@@ -14,7 +14,7 @@ use crate::support::topics::{delete_records, produce, produce_with_header_name, 
 use crate::support::verification::{next_pass, verify};
 use crate::support::worker::Worker;
 
-const HASHED: &str = "SELECT split_part(slot, '/', 5) FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%' AND lsn <> '0/0'";
+const HASHED: &str = "SELECT (last_record_offset + 1)::text FROM outbox_tailer.topic_offset WHERE last_record_hash IS NOT NULL";
 
 /// Returns a worker, with only its own privileges, whose pass has read the last of five events.
 fn verified(kafka: &str) -> (TestEnv, Worker) {

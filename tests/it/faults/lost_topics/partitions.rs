@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::{LOST, assert_rows_are_kept, status};
 use crate::support::eventually;
+use crate::support::findings::grant_for;
 use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Message;
 use crate::support::pruning::{calm, prune, prune_leaving_unproven, stored, watermark_passed};
@@ -81,9 +82,8 @@ fn an_idle_worker_stores_its_last_offsets_and_notices_a_short_partition() {
     insert_events(&mut env);
     watermark_passed(&mut env);
     env.insert(QUIET, 1);
-    let ends = "SELECT string_agg(split_part(slot, '/', 5), ' ' ORDER BY length(slot)) FROM outbox_tailer.watermark
-                WHERE slot LIKE '%/offset/%'";
-    eventually("each partition has one note, with its end", || {
+    let ends = "SELECT string_agg(end_offset::text, ' ' ORDER BY end_offset) FROM outbox_tailer.topic_offset";
+    eventually("each partition has its end stored", || {
         (env.value::<String>(ends) == "4 20").then_some(())
     });
     worker.signal("STOP");
@@ -104,8 +104,7 @@ fn offsets_are_stored_when_the_session_ends() {
     env.insert(BUSY, 2);
     env.wait_confirmed();
     worker.stop();
-    let ends =
-        "SELECT split_part(slot, '/', 5) FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%'";
+    let ends = "SELECT end_offset::text FROM outbox_tailer.topic_offset";
     assert_eq!(env.texts::<Vec<String>>(ends), ["5"]);
 }
 
@@ -163,21 +162,16 @@ fn the_loss_of_what_recover_has_published_keeps_the_rows() {
 }
 
 #[apply(test)]
-fn a_role_without_access_to_the_notes_stores_its_offsets_and_the_worker_watches_them() {
+fn a_backfill_with_a_role_of_its_own_stores_its_offsets_and_the_worker_watches_them() {
     let mut env = losing();
     insert_events(&mut env);
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
     let role = format!("backfill_{}", env.database);
-    env.sql(&format!(
-        "CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA outbox_tailer TO {role};
-         GRANT SELECT ON outbox_event, outbox_tailer.ownership, outbox_tailer.position, outbox_tailer.schema_version TO {role};
-         GRANT SELECT, INSERT, UPDATE ON outbox_tailer.audit TO {role};
-         GRANT SELECT, DELETE ON outbox_tailer.not_streamed TO {role}"
-    ));
+    env.sql(&format!("CREATE ROLE {role} LOGIN"));
     env.log_in_as(&role);
-    let backfill = env.run_ok(&["backfill", "--not-streamed"]);
-    assert!(backfill.stderr.contains("not compared"), "{backfill:#?}");
+    grant_for(&env, "backfill");
+    env.run_ok(&["backfill", "--not-streamed"]);
     env.log_in_as("postgres");
     watermark_passed(&mut env);
     lose_quiet_partition(&mut env);

@@ -9,6 +9,7 @@ use crate::support::failovers::restored_in_one_transaction;
 use crate::support::pruning::{
     EAGER, prune_leaving_unproven, release_incomparable, watermark_passed,
 };
+use crate::support::schema_4;
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::verification::{named, next_pass, unverified_ids, verify};
@@ -53,6 +54,7 @@ fn miss_rows(env: &mut TestEnv, rows: &str) {
 /// Lists the rows up to id 11 as an earlier release did, under the slot's name with `suffix`.
 fn list_as_earlier_release(env: &mut TestEnv, suffix: &str) {
     let list = format!("{}{suffix}", env.slot);
+    env.sql(schema_4::DOWNGRADE);
     env.sql(&format!(
         r#"INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict)
            SELECT '{list}', tableoid, event_id, order_id, CASE event_id WHEN 11 THEN 'different' ELSE 'missing' END
@@ -124,9 +126,8 @@ fn a_row_up_to_the_last_id_is_not_missing_once_the_counter_has_passed_it_again()
     assert_eq!(named(&verify(&env, &["--id", "0"], 3)), ["missing - 0"]);
     // The cutover would have recorded this for a row that is one cycle older than it looks.
     env.sql(
-        "UPDATE outbox_tailer.audit SET detail = detail || jsonb_build_object(
-           'oldest_xid', (detail->>'oldest_xid')::bigint - 4294967296,
-           'writer', detail->'writer' || jsonb_build_object('xid', pg_current_xact_id()::text))
+        "UPDATE outbox_tailer.audit SET detail = detail || jsonb_build_object('oldest_xid', (detail->>'oldest_xid')::bigint - 4294967296),
+           written_by = DEFAULT
          WHERE action = 'cutover'",
     );
     miss_rows(&mut env, "(-1, 98)");
@@ -148,11 +149,12 @@ fn a_dump_of_inserts_that_one_transaction_restores_gives_no_row_to_the_poller() 
     let mut env = cut_over(env);
     env.run_ok(&["init"]);
     miss_rows(&mut env, "(0, 99)");
-    // Earlier releases stored no writer.
-    env.sql("UPDATE outbox_tailer.audit SET detail = detail - 'writer'");
+    env.sql(schema_4::DOWNGRADE);
     let new = restored_in_one_transaction(&env, "--inserts");
     env.drop_slot();
     env.move_to(Arc::new(new));
+    // The upgrade writes every record again, and a copy must stay one.
+    schema_4::convert(&mut env);
     env.run_ok(&["recover", "--accept-identity", "--wait", "100"]);
     let missed = verify(&env, &["--id", "0"], 0);
     assert_eq!(missed["verdicts"]["present"], 1, "{missed:#}");

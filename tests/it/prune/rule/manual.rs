@@ -44,8 +44,6 @@ pub enum Passes {
     /// The rows are in the backlog.
     BegunLater,
     Done,
-    /// An earlier release has stored them under `SLOT/implicit`.
-    DoneImplicitly,
     /// The rows can no longer be compared.
     Incomparable,
     /// An operator has released those.
@@ -132,7 +130,7 @@ fn slot_allows(index: usize, row: &Row, situation: &Situation) -> bool {
         && match slot.passes {
             Passes::None | Passes::Behind | Passes::BegunLater => false,
             Passes::Incomparable => row.standing == Standing::Polled,
-            Passes::Done | Passes::DoneImplicitly | Passes::Released => true,
+            Passes::Done | Passes::Released => true,
         };
     let passes_verification = match situation.pruner {
         Pruner::Worker => is_proven,

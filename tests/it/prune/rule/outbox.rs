@@ -154,18 +154,15 @@ impl Outbox {
     }
 
     fn record(&mut self, name: &str, slot: Slot) {
-        let (suffix, since, until, incomparable_until) = match slot.passes {
-            Passes::DoneImplicitly => ("/implicit", "first_xid()", "txid_current()", "0"),
-            Passes::None | Passes::Behind => ("", "0", "first_xid()", "0"),
-            Passes::BegunLater => ("", "txid_current()", "txid_current()", "0"),
-            Passes::Done => ("", "0", "txid_current()", "0"),
-            Passes::Incomparable | Passes::Released => {
-                ("", "0", "txid_current()", "txid_current()")
-            }
+        let (since, until, incomparable_until) = match slot.passes {
+            Passes::None | Passes::Behind => ("0", "first_xid()", "0"),
+            Passes::BegunLater => ("txid_current()", "txid_current()", "0"),
+            Passes::Done => ("0", "txid_current()", "0"),
+            Passes::Incomparable | Passes::Released => ("0", "txid_current()", "txid_current()"),
         };
         if slot.passes != Passes::None {
             self.sql(&format!(
-                "CALL record_passes('{name}{suffix}', {since}, {until}, {incomparable_until})"
+                "CALL record_passes('{name}', {since}, {until}, {incomparable_until})"
             ));
         }
         if slot.passes == Passes::Released {

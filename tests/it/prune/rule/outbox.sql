@@ -49,36 +49,35 @@ CREATE PROCEDURE record_standings(of_namesakes boolean) LANGUAGE sql AS $$
     not_streamed AS (
         INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id, event_key)
         SELECT slot, 'outbox', id, 'key=' || key FROM events WHERE standing = 'NotStreamed'),
-    skipped AS (
+    recorded AS (
         INSERT INTO outbox_tailer.audit (slot, action, detail)
-        SELECT slot, 'skip', jsonb_build_object('table', 'public.outbox', 'event_id', id, 'key', key, 'commit_lsn', '0/1', 'ordinal', 0)
-        FROM events WHERE standing = 'Skipped')
+        SELECT slot, 'skip', jsonb_build_object('id', id, 'key', key) FROM events WHERE standing = 'Skipped' RETURNING *),
+    skipped AS (
+        INSERT INTO outbox_tailer.skip SELECT id, slot, 'public.outbox', detail->>'id', detail->>'key', '0/1', 0, false FROM recorded)
     INSERT INTO outbox_tailer.set_aside (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, bytes, way, message)
     SELECT slot, 'outbox', id, convert_to(key, 'UTF8'), '0/1', 0, now(), 0,
            CASE standing WHEN 'Parked' THEN 'parked' ELSE 'dead_letter' END, CASE WHEN standing <> 'DeadLetter' THEN ''::bytea END
     FROM events WHERE standing IN ('Parked', 'DeadLetter', 'DeadLetterWithoutValue');
 $$;
 
--- Fills the list under both names. `record_passes` determines which one counts.
+-- The list counts only after `record_passes`.
 CREATE PROCEDURE record_verdicts() LANGUAGE sql AS $$
     INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict)
-    SELECT DISTINCT slot || suffix, 'outbox'::regclass, id::text, key::text,
+    SELECT DISTINCT slot, 'outbox'::regclass, id::text, key::text,
            CASE verdict WHEN 'Missing' THEN 'missing' WHEN 'CannotTell' THEN 'cannot_tell' WHEN 'Incomparable' THEN 'not_found' ELSE 'due' END
-    FROM planned, (VALUES (''), ('/implicit')) lists (suffix)
-    WHERE verdict <> 'Present';
+    FROM planned WHERE verdict <> 'Present';
 $$;
 
 CREATE PROCEDURE record_passes(list text, since_xid bigint, until_xid bigint, incomparable_until bigint) LANGUAGE sql AS $$
-    INSERT INTO outbox_tailer.verification (slot, system_identifier, verified_before, tables)
+    INSERT INTO outbox_tailer.verification (slot, system_identifier, verified_before, verified_tables)
     SELECT list, (SELECT min(system_identifier) FROM outbox_tailer.position), until_xid,
            jsonb_build_array(jsonb_build_object(
-               'oid', 'outbox'::regclass::bigint, 'id_column', 'id', 'written_by', pg_current_xact_id()::xid::text,
-               'incomparable', jsonb_build_object(
-                   'after_release', 0, 'ranges', jsonb_build_array(jsonb_build_object('start', 0, 'end', incomparable_until))),
+               'oid', 'outbox'::regclass::bigint, 'id_column', 'id',
                'heaps', jsonb_agg(jsonb_build_object(
                    'oid', c.oid::bigint, 'file', relfilenode::bigint, 'attached_by', i.xmin::text, 'since', since_xid) ORDER BY c.oid)))
     FROM pg_class c LEFT JOIN pg_inherits i ON inhrelid = c.oid
     WHERE relkind = 'r' AND 'outbox'::regclass IN (c.oid, inhparent);
+    INSERT INTO outbox_tailer.incomparable VALUES (list, 'outbox'::regclass, 0, incomparable_until, 0);
 $$;
 
 CREATE PROCEDURE record_release(slot_name text) LANGUAGE sql AS $$
@@ -87,12 +86,12 @@ $$;
 
 -- A slot's topic has the slot's name.
 CREATE PROCEDURE record_lost_topic(slot_name text) LANGUAGE sql AS $$
-    INSERT INTO outbox_tailer.watermark VALUES (format('%1$s/lost/%1$s/', slot_name), '0/0', '1:1:', 'epoch');
+    INSERT INTO outbox_tailer.lost_topic VALUES (slot_name, slot_name);
 $$;
 
 CREATE PROCEDURE reset_situation() LANGUAGE sql AS $$
     TRUNCATE deleted;
     DELETE FROM outbox_tailer.verification;
     DELETE FROM outbox_tailer.audit WHERE action = 'release-unverified';
-    DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/lost/%';
+    DELETE FROM outbox_tailer.lost_topic;
 $$;

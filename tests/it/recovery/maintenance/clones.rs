@@ -8,14 +8,13 @@ use postgres::Client;
 use super::report;
 use crate::support::eventually;
 use crate::support::pruning::{EAGER, watermark_passed};
+use crate::support::schema_4;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::topics::delete_records;
 use crate::support::verification::next_pass;
 
-const AS_EARLIER_RELEASE: &str = "DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/origin/%';
-    UPDATE outbox_tailer.verification SET tables = tables #- '{0,written_by}'";
 const VERIFIES: &str = "[verify]\ninterval = '1s'";
 
 /// Returns an environment whose worker has published five events and is stopped.
@@ -102,13 +101,6 @@ fn a_handover_to_a_clone_publishes_its_new_events() {
 
 #[apply(test)]
 #[before_release]
-fn a_clone_does_not_trust_the_copied_watermarks_of_an_earlier_release() {
-    let downgrade = |env: &mut TestEnv| env.sql(AS_EARLIER_RELEASE);
-    check_lagging_clone(downgrade, &["recover", "--accept-identity"]);
-}
-
-#[apply(test)]
-#[before_release]
 fn a_clone_whose_transaction_ids_are_ahead_does_not_trust_copied_watermarks() {
     let mut env = delivered("");
     let (green, mut client) = follower(&mut env);
@@ -149,12 +141,14 @@ fn verification_compares_all_rows_of_a_clone() {
 #[apply(test)]
 #[before_release]
 fn watermarks_and_verification_survive_a_failover() {
-    for edit in ["", AS_EARLIER_RELEASE] {
+    for is_upgraded in [false, true] {
         let mut env = delivered(VERIFIES);
         let mut worker = env.start_streaming();
         next_pass(&mut env);
         worker.stop();
-        env.sql(edit);
+        if is_upgraded {
+            schema_4::write(&mut env, "");
+        }
         let (standby, _) = promoted(&mut env);
         env.move_to(Arc::new(standby));
         delete_records(&env, 0);

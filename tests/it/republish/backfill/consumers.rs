@@ -77,8 +77,7 @@ fn write_to_every_key(env: &mut TestEnv) {
 /// Starts a backfill, kills it, and resumes it. `application` runs three times in between.
 fn interrupted_backfill(env: &mut TestEnv, application: fn(&mut TestEnv)) {
     let mut killed = worker::spawn(&env.config, &["backfill", "--rate", "50"]);
-    let saved = "SELECT coalesce(max((detail->>'published')::bigint), 0) FROM outbox_tailer.audit
-                 WHERE action = 'backfill' AND NOT detail ? 'done'";
+    let saved = "SELECT coalesce(max(published), 0) FROM outbox_tailer.backfill WHERE NOT is_done";
     for events in [0, 120] {
         eventually("progress is saved", || {
             (env.value::<i64>(saved) > events).then_some(())
@@ -163,7 +162,7 @@ fn a_dry_run_says_whether_rows_are_known_to_have_been_pruned() {
     assert_eq!(pruned(&env), json!(true));
     worker.stop();
 
-    // A worker that prunes leaves a note instead of an audit record.
+    // A worker that prunes writes no audit record.
     env.sql("DELETE FROM outbox_tailer.audit WHERE action = 'prune'");
     env.configure(set().worker(format!(
         "{EAGER}\n[prune]\nretention = '1s'\nverify = false"
@@ -175,11 +174,4 @@ fn a_dry_run_says_whether_rows_are_known_to_have_been_pruned() {
         pruned(&env).as_bool()
     });
     worker.stop();
-
-    // `backfill` needs no privilege on the table with that note.
-    let role = env.log_in_as_tailer();
-    env.sql(&format!(
-        "GRANT SELECT ON outbox_event, outbox_tailer.not_streamed TO {role}; REVOKE ALL ON outbox_tailer.watermark FROM {role}"
-    ));
-    assert_eq!(pruned(&env), Value::Null);
 }

@@ -71,8 +71,7 @@ impl History<'_> {
     pub fn copy_watermarks(&mut self) {
         if self.position().is_some() {
             self.stop_worker(Kill);
-            let sql = "UPDATE outbox_tailer.watermark
-                       SET snapshot = CASE WHEN slot = current_database() THEN pg_current_snapshot() ELSE snapshot END";
+            let sql = "UPDATE outbox_tailer.watermark SET snapshot = pg_current_snapshot()";
             self.client.batch_execute(sql).unwrap();
         }
     }

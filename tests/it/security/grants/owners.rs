@@ -151,9 +151,10 @@ fn the_workers_role_is_sent_to_the_owner_and_offered_no_privileges() {
     outboxes::configure(&mut env, &["outbox_event", "added"]);
     let later = env.assert_usage_error(&["init"], &[&log_in]).stderr;
     env.configure(set().outbox(""));
-    env.sql(r#"UPDATE outbox_tailer.position SET refusal = '{"kind": "poison", "detail": {"event_id": "1"}}'"#);
-    let skip = env.assert_usage_error(&["skip", "1"], &[&log_in]).stderr;
-    for text in [cutover, unnamed, named, later, skip, format!("{faults:?}")] {
+    let seal = env
+        .assert_usage_error(&["handover", "--seal"], &[&log_in])
+        .stderr;
+    for text in [cutover, unnamed, named, later, seal, format!("{faults:?}")] {
         assert!(text.contains(&log_in) && !text.contains("GRANT"), "{text}");
     }
 }

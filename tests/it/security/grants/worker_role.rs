@@ -55,17 +55,18 @@ fn init_grants_the_worker_exactly_what_the_configuration_needs() {
     env.create_observer();
     assert_eq!(report["worker_role"]["missing"], json!([]), "{report:#}");
     assert_eq!(report["database"], env.database);
+    // The manual lists the same privileges.
+    let owner = env.settings.url.clone();
+    let by_hand = env.log_in_as_tailer();
+    env.configure(set().url(owner));
     assert_eq!(
         table_privileges(&mut env, &role),
-        [
-            "audit SELECT",
-            "ownership SELECT,UPDATE",
-            "position SELECT,UPDATE",
-            "schema_version SELECT",
-            "set_aside DELETE,INSERT,SELECT,UPDATE",
-            "watermark DELETE,INSERT,SELECT"
-        ]
+        table_privileges(&mut env, &by_hand)
     );
+    let sees_keys = format!(
+        "SELECT has_column_privilege(oid, 'outbox_tailer.not_streamed', 'event_key', 'SELECT') FROM pg_roles WHERE rolname = $r${role}$r$"
+    );
+    assert!(!env.value::<bool>(&sees_keys));
     assert_eq!(
         init(&env, &["--worker-role", &role])["worker_role"]["granted"],
         json!([])
