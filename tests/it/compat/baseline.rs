@@ -30,7 +30,7 @@ impl Release {
 }
 
 pub const NEWEST: Release = Release {
-    folders: &["1b62d7af", "81a38d31", "81b2427"],
+    folders: &["c81debb7", "81b2427"],
     kafka: "",
 };
 
@@ -68,6 +68,14 @@ fn the_state_of_a8700472_opens_whole() {
 
 #[apply(test)]
 fn the_state_of_1b62d7af_opens_whole() {
+    check(&Release {
+        folders: &["1b62d7af", "81a38d31", "81b2427"],
+        kafka: "",
+    });
+}
+
+#[apply(test)]
+fn the_state_of_c81debb7_opens_whole() {
     check(&NEWEST);
 }
 
