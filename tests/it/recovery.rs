@@ -743,18 +743,24 @@ fn events_delivered_during_a_long_transaction_are_not_republished() {
     env.insert(1, 5);
     watermark_passed(&mut env);
     let mut old = env.connect();
-    old.batch_execute("BEGIN; SELECT pg_current_xact_id()")
-        .unwrap();
-    env.sql("UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at - interval '11 hours'");
-    let beside =
-        "SELECT count(*) FROM outbox_tailer.watermark WHERE taken_at > now() - interval '1 hour'";
+    old.batch_execute("BEGIN").unwrap();
+    let begun = old.query_one("SELECT pg_current_xact_id()::text", &[]);
+    let xid: String = begun.unwrap().get(0);
+    let beside = format!(
+        "SELECT count(*) FROM outbox_tailer.watermark WHERE pg_snapshot_xmin(snapshot) = '{xid}' AND pg_snapshot_xmax(snapshot) > '{xid}'"
+    );
     eventually("a watermark is taken during the transaction", || {
         env.insert(2, 1);
-        (env.value::<i64>(beside) > 0).then_some(())
+        (env.value::<i64>(&beside) > 0).then_some(())
     });
     let (messages, _) = env.wait_delivered();
     env.wait_confirmed();
     worker.stop();
+    // While the worker runs, the statement could miss a watermark that is about to be committed.
+    env.sql(&format!(
+        "UPDATE outbox_tailer.watermark SET written_by = DEFAULT, taken_at = taken_at - interval '11 hours'
+         WHERE pg_snapshot_xmin(snapshot) < '{xid}' OR pg_snapshot_xmax(snapshot) <= '{xid}'"
+    ));
     old.batch_execute("ROLLBACK").unwrap();
     drop_slot(&mut env);
     env.topic.delete();

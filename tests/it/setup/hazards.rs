@@ -144,7 +144,8 @@ fn cutover_and_recover_count_timestamps_past_retention() {
     assert!(plan.stderr.contains(EXPIRED), "{plan:#?}");
     let drained = env.run_ok(&["cutover", "--drain", "--wait", "100"]).stdout;
     assert!(drained.contains("10 events were published"), "{drained}");
-    assert_eq!(audited(&mut env, "cutover"), "10");
+    let expired: i64 = env.value("SELECT events FROM outbox_tailer.expired_events");
+    assert_eq!(expired, 10);
 
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
