@@ -79,8 +79,8 @@ pub struct CheckArgs {
     /// Do not let warnings with this name affect the exit code; can be repeated
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub accept: Vec<String>,
-    /// Also check that the role has the privileges for this command; cutover also covers handback,
-    /// accept-gap, adopt and handover [default: init before setup, run afterwards]
+    /// Also check that the role has the privileges for this command, and what init or cutover would refuse; cutover also covers
+    /// handback, accept-gap, adopt and handover [default: init before setup, run afterwards]
     #[arg(long = "for", value_enum, value_name = "COMMAND")]
     pub purpose: Option<Purpose>,
     /// With `--for cutover`: timestamp column that pollers set when they publish a row [default:

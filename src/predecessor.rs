@@ -2,65 +2,42 @@
 //! the same rows. `compare` does only that. `cutover`, the first `init` and `adopt` do it before they
 //! change anything.
 //!
-//! | step | files |
+//! | module | job |
 //! |---|---|
-//! | read a [`Sample`] | `sampling`, `newest_records`, `stored_rows`; only these, `backlog`, `scheduled_rows` and `survey` do I/O |
-//! | find each record's row | `pairing` |
-//! | compare the two | `differences`, `json_members`, `timestamps` |
-//! | judge the records and rows that have no pair | `moved_keys`, `unrecorded` |
-//! | find rows that the worker would treat differently | `other_rows`, `resent_rows`, `scheduled_rows` |
-//! | find the poller's kind | `marking` |
-//! | watch the rows that it has not delivered | `undelivered`, `backlog` |
-//! | put each row into a class | `account` |
-//! | find the settings | `discovery` for a new configuration, `suggestion` for any, `routing`, `equal_columns`, `recipes` |
+//! | `sampling` | reads the newest records, and their rows |
+//! | `comparison` | pairs them, and finds their differences and the poller's kind |
+//! | `settings` | finds the settings that remove those differences |
+//! | `pending` | examines the rows that the poller has not delivered |
+//!
+//! `survey` runs the first three for `compare`, and `report` describes the result.
 
-mod account;
-mod backlog;
 mod columns;
 mod comparison;
-mod differences;
-mod discovery;
-mod equal_columns;
 mod excerpts;
-mod json_members;
-mod marking;
-pub(crate) mod moved_keys;
-mod newest_records;
-mod other_rows;
-mod pairing;
-mod recency;
-mod recipes;
+mod pending;
 mod report;
-mod resent_rows;
-mod routing;
-mod sample;
 mod sampling;
-mod scheduled_rows;
 mod settings;
-mod stored_rows;
-mod suggestion;
 mod survey;
 #[cfg(test)]
 mod tests;
-mod timestamps;
-mod undelivered;
-mod unrecorded;
 
 use std::collections::BTreeMap;
 
 use tokio_postgres::Client;
 
-pub(crate) use self::account::Account;
-pub(crate) use self::backlog::{BacklogRequest, Poller, pause_after};
-pub(crate) use self::comparison::Comparison;
-pub(crate) use self::differences::DifferenceKind;
-pub(crate) use self::marking::{FlagMark, PollerKind};
-pub(crate) use self::pairing::Predecessor;
+pub(crate) use self::comparison::differences::DifferenceKind;
+pub(crate) use self::comparison::marking::{FlagMark, PollerKind};
+pub(crate) use self::comparison::pairing::Predecessor;
+pub(crate) use self::comparison::{Comparison, moved_keys};
+pub(crate) use self::pending::account::Account;
+pub(crate) use self::pending::backlog::{BacklogRequest, Poller, pause_after};
+pub(crate) use self::pending::scheduled_rows::delayed_rows;
+use self::pending::undelivered;
 pub(crate) use self::report::{BUILT_AT_COMMIT, TakeoverReport};
 use self::report::{ReportOptions, report};
-pub(crate) use self::sample::PublishedTable;
-use self::sample::Sample;
-pub(crate) use self::scheduled_rows::delayed_rows;
+pub(crate) use self::sampling::sample::PublishedTable;
+use self::sampling::sample::Sample;
 pub(crate) use self::survey::{Subject, Survey};
 use crate::config::Config;
 use crate::config::accept::{Acceptable, Accepted, Difference};

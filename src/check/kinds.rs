@@ -13,6 +13,8 @@ pub(crate) enum Fault {
     AnotherKafkaCluster,
     /// A configured column is missing, or has a type that cannot be published.
     Column,
+    /// The command that `--for` names would refuse to run.
+    CommandRefuses,
     /// Two connections to one address reached different servers.
     DifferentServers,
     /// An Avro schema has encryption rules, which the worker does not execute.

@@ -13,6 +13,7 @@ use crate::output::visible;
 use crate::predecessor::{self, DifferenceKind, Predecessor, PublishedTable, moved_keys};
 
 /// The result of comparing Debezium's records with the worker's. It is displayed without `differences`.
+#[derive(Default)]
 pub(crate) struct RecordComparison {
     /// The number of records compared.
     pub records: usize,

@@ -10,38 +10,31 @@
 //!
 //! Nothing changes for Debezium before the last step, and every step can be rerun.
 
+mod plan;
+mod waits;
+
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
+use self::plan::{Action, Facts, second_slot_advice};
+use self::waits::{check_no_other_client, connector_slot, say};
 use crate::check::{require_replication, with_real_owner};
-use crate::config::accept::{Acceptable, Accepted};
-use crate::config::{self, Config, Overrides, reject_if, reject_with_hint};
-use crate::core::quote::{Command, literal};
-use crate::core::start_check::{Slot, WORKER_NAME};
-use crate::core::{Diagnostic, Lsn, Step};
+use crate::config::accept::Accepted;
+use crate::config::{self, Config, Overrides, reject_with_hint};
+use crate::core::quote::Command;
+use crate::debezium::compare::{RecordComparison, compare};
 use crate::debezium::differences::{self, RecordDifference};
-use crate::debezium::plan::AdoptionPlan;
-use crate::debezium::{compare::compare, connector};
+use crate::debezium::{connector, plan::AdoptionPlan};
 use crate::error::{Error, ErrorKind, Result};
-use crate::output::{note, outln, print, print_verbatim, visible};
-use crate::postgres::Query;
+use crate::output::{note, outln, print_verbatim, visible};
 use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
-use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
-use crate::postgres::catalog::slot::database;
-use crate::setup::open_transactions::{open_transactions, xid_after_open_transactions};
+use crate::postgres::catalog::{descriptor::check_table_kinds, slot::database};
 use crate::setup::{emitters, kafka, position, preconditions, publication, updates};
 use crate::setup::{init, migrations, options::InitOptions};
 use crate::signals::interruptible;
-use crate::state::audit::{self, AdoptDetail};
 use crate::state::context::{Context, Lock};
-use crate::state::slot::diagnosis::StartProblem;
 use crate::state::slot::updates::Intent;
 use crate::state::tables::{self, Scope};
 use crate::worker_role::{grant_to_worker, require_worker_role};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args, Default)]
 pub struct AdoptArgs {
@@ -128,11 +121,6 @@ pub(crate) async fn adopt(path: Option<&Path>, flags: &Overrides, args: &AdoptAr
     .await
 }
 
-/// Prints text and a line break. Unlike `outln!`, this fails if the output cannot be written.
-fn say(text: &str) -> Result<()> {
-    print(&format!("{text}\n")).map(drop)
-}
-
 /// Prints one line, marked with `!`, for each difference that consumers would notice.
 fn print_differences(noticed: &[RecordDifference]) -> Result<()> {
     noticed
@@ -170,354 +158,133 @@ fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
     say(&format!("wrote {}; review it. {next}", visible(&name)))
 }
 
-/// Returns instructions for creating a second slot if Debezium's slot uses an output plugin other
-/// than pgoutput.
-fn second_slot_advice(plan: &AdoptionPlan) -> Option<Diagnostic> {
-    let plugin = plan.other_plugin.as_ref()?;
-    let problem = format!(
-        "replication slot {} uses output plugin {}, which only Debezium can read, so it cannot be taken over",
-        visible(&plan.slot),
-        visible(plugin)
-    );
-    let drop_slot = format!("SELECT pg_drop_replication_slot({});", literal(&plan.slot));
-    let drop_slot = Step::with(
-        "once the worker delivers and you will not return to Debezium, run",
-        Command::sql(&drop_slot),
-    );
-    Some(Diagnostic::new(problem)
-        .with_step(Step::run(Command::tailer("init --from-now")).followed_by(" to create a second slot"))
-        .with_hint("wait until the confirmed_flush_lsn of Debezium's slot has passed the position that it prints")
-        .with_hint("then stop the connector permanently and start the worker")
-        .with_step(drop_slot.followed_by(", because the unused slot retains WAL and can fill the disk")))
-}
-
-async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Result<()> {
-    check_configuration(config, plan)?;
+async fn take_over(config: &Config, args: &AdoptArgs, connector: &AdoptionPlan) -> Result<()> {
+    plan::refuse_configuration(config, connector)?;
     let config = &tables::expand_connecting(config, Scope::Streamed).await?;
-    let (unsure, sure) = plan
-        .differences
-        .iter()
-        .partition(|name| plan.unconfirmed.contains(name));
-    // A dry run defers this error, so that it still compares records.
-    let settings_verdict =
-        check_differences(args, sure, &differences::in_configuration(config, plan));
-    if settings_verdict.is_err() && !args.dry_run {
-        return settings_verdict;
+    let mut facts = facts_of_files(config, connector)?;
+    // A dry run goes on, so that it compares the records too.
+    if !args.dry_run {
+        plan::refuse_differences(&facts.differences, &args.accepted)?;
     }
-    let options = InitOptions {
+    let options = &InitOptions {
         worker_role: args.worker_role.clone(),
         ..InitOptions::default()
     };
     let ctx = &mut Context::open_to_set_up(config, &[Lock::Setup], args.dry_run, args.wait).await?;
-    let name = ctx.slot_name();
-    require_worker_role(ctx, &options).await?;
+    require_worker_role(ctx, options).await?;
     preconditions::refuse_other_stream(ctx).await?;
     preconditions::refuse_unsafe_server(ctx).await?;
     let slot = connector_slot(ctx).await?;
     if migrations::upgrade_for_takeover(ctx).await?.is_break() {
         return Ok(());
     }
-    if ctx.row().await?.is_some() {
-        check_no_other_client(ctx).await?;
-        grant_to_worker(ctx, &options).await?;
-        return say(&format!(
-            "replication slot {name} is already adopted; start the worker with `outbox-tailer run`"
-        ));
+    facts.is_being_created = slot.confirmed.is_none();
+    facts.is_adopted = ctx.row().await?.is_some();
+    let mut compared = RecordComparison::default();
+    if !facts.is_adopted {
+        compared = gather(ctx, connector, &mut facts).await?;
     }
-    if slot.confirmed.is_none() {
-        return Err(
-            Error::transient(format!("replication slot {name} is still being created"))
-                .with_hint("wait for that, and for any snapshot that Debezium takes afterwards"),
-        );
-    }
-    let now = check_preconditions(ctx, plan).await?;
-    let mut noticed = Vec::new();
-    for table in &config.tables {
-        let oid = now.table(&table.name()).map_or(0, |table| table.oid);
-        noticed.extend(
-            differences::in_database(ctx.client(), table, oid, plan, config.postgres.row_filter)
-                .await?,
-        );
-    }
-    let compared = compare(config, ctx.client(), plan).await;
-    noticed.extend(compared.differences.clone());
-    say(&compared.to_string())?;
-    // Records that match settle the differences that the connector's file could not rule out.
-    let all_equal = compared.records > 0 && compared.differ == 0;
-    check_differences(args, if all_equal { Vec::new() } else { unsure }, &noticed)?;
-    settings_verdict?;
 
-    updates::require(ctx, Intent::AdoptConnector).await?;
-    kafka::validate_new_topics(ctx).await?;
-    let epoch = init::create_topics_and_schema(ctx, &options).await?;
-    grant_to_worker(ctx, &options).await?;
-    publication::create(ctx, Intent::AdoptConnector).await?;
-    if args.dry_run {
-        outln!(
-            "-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped"
-        );
-        position::adopt(ctx, &slot, epoch).await?;
-        // The statements have scrolled the comparison away.
-        print_differences(&compared.differences)?;
-        return say(&compared.to_string());
-    }
-    wait_until_delivered(ctx, barrier_lsn(ctx, plan).await?).await?;
-    say(&format!(
-        "stop the Debezium connector {} now, and do not start it again",
-        visible(&plan.connector)
-    ))?;
-    let mut pause = pacer(ctx);
-    while let Some(holder) = holder(ctx, &connector_slot(ctx).await?).await? {
-        pause(format!(
-            "waiting for replication slot {name} to be released by {holder}"
-        ))
-        .await?;
-    }
-    let slot = connector_slot(ctx).await?;
-    position::adopt(ctx, &slot, epoch).await?;
-    check_no_other_client(ctx).await?;
-    // On a quiet outbox, the first records might have arrived only during the wait.
-    let last = compare(config, ctx.client(), plan).await;
-    let compared = if last.records > 0 { last } else { compared };
-    print_differences(&compared.differences)?;
-    say(&format!(
-        "start the worker with `outbox-tailer run`\n{compared}"
-    ))
-}
-
-fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
-    if let Some(advice) = second_slot_advice(plan) {
-        return Err(Error::usage(advice));
-    }
-    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
-    reject_with_hint(
-        *slot != plan.slot,
-        format!(
-            "postgres.slot is {slot}, but the connector uses replication slot {}",
-            plan.slot
-        ),
-        "set postgres.slot to the connector's slot",
-    )?;
-    if *publication == plan.publication {
-        return Err(Error::usage(format!(
-            "postgres.publication is {publication}, which is Debezium's publication"
-        ))
-        .because("it must stay unchanged so that you can switch back to Debezium")
-        .with_hint("choose another name"));
+    let mut epoch = 0;
+    for action in plan::plan(&facts, &args.accepted)? {
+        match action {
+            Action::Prepare => {
+                updates::require(ctx, Intent::AdoptConnector).await?;
+                kafka::validate_new_topics(ctx).await?;
+                epoch = init::create_topics_and_schema(ctx, options).await?;
+            }
+            Action::GrantToWorker => drop(grant_to_worker(ctx, options).await?),
+            Action::CreatePublication => {
+                _ = publication::create(ctx, Intent::AdoptConnector).await?
+            }
+            Action::TakeSlot if args.dry_run => {
+                outln!(
+                    "-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped"
+                );
+                position::print_adoption(ctx, &slot).await?;
+                // The statements have scrolled the comparison away.
+                print_differences(&compared.differences)?;
+                say(&compared.to_string())?;
+            }
+            Action::TakeSlot => take_slot(ctx, connector, epoch, &compared).await?,
+            Action::CheckSlot => check_no_other_client(ctx).await?,
+            Action::ReportAdopted => say(&format!(
+                "replication slot {} is already adopted; start the worker with `outbox-tailer run`",
+                ctx.slot_name()
+            ))?,
+        }
     }
     Ok(())
 }
 
-/// Prints `noticed`, and fails if there are differences that the user has not accepted.
-/// The differences in `already_printed` count too.
-fn check_differences(
-    args: &AdoptArgs,
-    already_printed: Vec<&String>,
-    noticed: &[RecordDifference],
-) -> Result<()> {
-    print_differences(noticed)?;
-    let places = already_printed
-        .into_iter()
-        .chain(noticed.iter().map(|(place, _)| place));
-    let places = Vec::from_iter(places.cloned());
-    reject_with_hint(
-        !places.is_empty() && !args.accepted.includes(Acceptable::Records),
-        format!(
-            "records might differ from Debezium's because of {}",
-            visible(&places.join(", "))
-        ),
-        "review the lines marked with !, or add --accept records to take over anyway",
-    )
+/// Returns the facts that need no server, and prints how the configuration differs from the connector.
+fn facts_of_files(config: &Config, connector: &AdoptionPlan) -> Result<Facts> {
+    let (suspected, mut places): (_, Vec<_>) = (connector.differences.iter().cloned())
+        .partition(|name| connector.unconfirmed.contains(name));
+    let noticed = differences::in_configuration(config, connector);
+    print_differences(&noticed)?;
+    places.extend(noticed.into_iter().map(|(place, _)| place));
+    Ok(Facts {
+        slot_name: config.postgres.slot.clone(),
+        connector_database: connector.database.clone(),
+        connector_publication: connector.publication.clone(),
+        differences: places,
+        suspected,
+        ..Facts::default()
+    })
 }
 
-/// Reads Debezium's replication slot, and fails if it cannot be taken over.
-async fn connector_slot(ctx: &Context<'_>) -> Result<Slot> {
-    let name = ctx.slot_name();
-    let slot = ctx.slot().await?.ok_or_else(|| {
-        Error::usage(format!(
-            "replication slot {name} does not exist on {}",
-            ctx.sql.endpoint
-        ))
-        .with_hint("check that postgres.url names the server that the connector reads from")
-    })?;
-    if let Some(what) = slot.kind_mismatch(name, &database(ctx.client()).await?) {
-        return Err(Error::usage(format!("{what}, so it cannot be taken over")));
-    }
-    slot.lost(name)
-        .map_or(Ok(slot), |lost| Err(StartProblem::from(lost).error()))
-}
-
-/// Checks that the connector publishes the configured tables, and returns their definition.
-async fn check_preconditions(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<Descriptor> {
-    let client = ctx.client();
-    require_replication(ctx.config).await?;
-    let ours = database(client).await?;
-    let theirs = plan.database.as_ref().unwrap_or(&ours);
-    reject_if(
-        *theirs != ours,
-        format!(
-            "postgres.url names database {ours}, but the connector reads database {}",
-            visible(theirs)
-        ),
-    )?;
-    check_columns(client, &ctx.config.tables).await?;
-    for warning in unsuitable_types(client, &ctx.config.tables).await? {
+/// Adds what the database and Debezium's records show, and prints the differences.
+async fn gather(
+    ctx: &Context<'_>,
+    connector: &AdoptionPlan,
+    facts: &mut Facts,
+) -> Result<RecordComparison> {
+    let (config, client) = (ctx.config, ctx.client());
+    require_replication(config).await?;
+    let now = ctx.describe().await?;
+    facts.database = database(client).await?;
+    let unpublished = publication::missing(client, &connector.publication, &now).await?;
+    facts.unpublished_table = unpublished.map(|(table, _)| table);
+    // The columns and records of another connector's database would only mislead.
+    plan::refuse_connector(facts)?;
+    check_columns(client, &config.tables).await?;
+    for warning in unsuitable_types(client, &config.tables).await? {
         note(&format!("warning: {warning}"));
     }
-    let now = ctx.describe().await?;
     check_table_kinds(&now)?;
-    emitters::refuse_new_prefix(client, ctx.config, None).await?;
-    // Debezium has not published a table that its publication lacks, so the file might describe
-    // a different connector.
-    if let Some((table, _)) = publication::missing(client, &plan.publication, &now).await? {
-        let publication = visible(&plan.publication);
-        return Err(Error::usage(format!(
-            "table {table} is not in the connector's publication {publication}"
-        ))
-        .with_hint("check that this is the connector that publishes the table's events"));
+    emitters::refuse_new_prefix(client, config, None).await?;
+
+    let mut noticed = Vec::new();
+    for table in &config.tables {
+        let (oid, has_filter) = (now.require_oid(&table.name())?, config.postgres.row_filter);
+        noticed.extend(differences::in_database(client, table, oid, connector, has_filter).await?);
     }
-    Ok(now)
+    let compared = compare(config, client, connector).await;
+    noticed.extend(compared.differences.clone());
+    say(&compared.to_string())?;
+    print_differences(&noticed)?;
+    facts
+        .differences
+        .extend(noticed.into_iter().map(|(place, _)| place));
+    facts.are_records_equal = compared.records > 0 && compared.differ == 0;
+    Ok(compared)
 }
 
-/// Returns a function that paces a polling loop. It prints the reason for waiting once, sleeps until the
-/// next poll, and fails after `--wait`.
-fn pacer(ctx: &Context<'_>) -> impl AsyncFnMut(String) -> Result<()> + use<> {
-    let (waiter, mut polls) = (ctx.waiter(), 0_u64);
-    async move |what| {
-        if waiter.has_timed_out() {
-            return Err(Error::transient(format!(
-                "timed out {what}; nothing has changed for Debezium"
-            )));
-        }
-        polls += 1;
-        // Most waits are short, so the first poll prints nothing.
-        if polls == 2 {
-            say(&what)?;
-        }
-        sleep(POLL_INTERVAL).await;
-        Ok(())
-    }
-}
-
-/// Returns the barrier LSN, before which every transaction older than the worker's publication
-/// has ended.
-///
-/// The barrier of an earlier run is reused if neither publication has changed, because Debezium
-/// might be stopped by now.
-async fn barrier_lsn(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<Lsn> {
-    let client = ctx.client();
-    let last = audit::newest::<AdoptDetail>(client, &plan.slot).await?;
-    let now = ctx.describe().await?;
-    let theirs = publication::record(client, &plan.publication).await?;
-    if let Some(last) = last
-        && let Ok(barrier) = last.fence.parse()
-        && let Some(accepted) = last.accepted
-        && !matches!(
-            accepted.difference(&now, ctx.publication()),
-            DescriptorDiff::Changed(_)
-        )
-        && last.publication.as_ref() == Some(&theirs)
-    {
-        return Ok(barrier);
-    }
-    let barrier = wait_for_older_transactions(ctx).await?;
-    // Committing the audit row also flushes the WAL up to the barrier.
-    let detail = AdoptDetail {
-        fence: barrier.to_string(),
-        accepted: Some(now),
-        publication: Some(theirs),
-    };
-    audit::record(client, &plan.slot, &detail).await?;
-    Ok(barrier)
-}
-
-/// Waits until all transactions that are open now have ended, and returns the end of the WAL.
-async fn wait_for_older_transactions(ctx: &Context<'_>) -> Result<Lsn> {
-    let (client, what) = (ctx.client(), "check for open transactions");
-    let next = xid_after_open_transactions(client).await?;
-    let began = Instant::now();
-    let mut pause = pacer(ctx);
-    loop {
-        let sql = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8, pg_current_wal_insert_lsn()";
-        if let (true, end) = client.one(what, sql, &[&next]).await? {
-            return Ok(end);
-        }
-        let open = open_transactions(client, began.elapsed()).await?;
-        let open = Vec::from_iter(open.into_iter().map(|open| open.description)).join(", ");
-        pause(format!(
-            "waiting for transactions that are older than publication {}: {open}",
-            ctx.publication()
-        ))
-        .await?;
-    }
-}
-
-/// Waits until Debezium has confirmed the slot past `barrier`. A slot without pending changes
-/// would prove nothing, because the slot does not cover rows that a snapshot has yet to
-/// publish.
-async fn wait_until_delivered(ctx: &Context<'_>, barrier: Lsn) -> Result<()> {
-    // A recreated slot is confirmed up to its creation LSN while Debezium is still taking a new
-    // snapshot, so it must also have decoded a transaction.
-    let has_streamed = "SELECT coalesce(sum(total_txns), 0) > 0 FROM pg_stat_replication_slots WHERE slot_name = $1";
-    let name = ctx.slot_name();
-    let mut pause = pacer(ctx);
-    loop {
-        let slot = connector_slot(ctx).await?;
-        if slot.confirmed >= Some(barrier)
-            && ctx
-                .client()
-                .one("read pg_stat_replication_slots", has_streamed, &[&name])
-                .await?
-        {
-            return Ok(());
-        }
-        let why = if slot.active_pid.is_some() {
-            "Debezium confirms an event only when later events arrive; an idle outbox needs two more"
-        } else {
-            "the slot is inactive: Debezium is stopped or is still taking a snapshot"
-        };
-        let confirmed = slot.confirmed.unwrap_or(0.into());
-        pause(format!("waiting until Debezium has confirmed all WAL before {barrier}; replication slot {name} is confirmed up to {confirmed} ({why})"))
-            .await?;
-    }
-}
-
-/// Fails if another client, probably a restarted connector, uses or has advanced the slot since
-/// the takeover.
-async fn check_no_other_client(ctx: &Context<'_>) -> Result<()> {
-    let slot = connector_slot(ctx).await?;
-    let position = ctx.row().await?.map(|row| row.confirmed);
-    let what = match (holder(ctx, &slot).await?, slot.confirmed) {
-        (Some(holder), _) if slot.holder.as_deref() != Some(WORKER_NAME) => {
-            format!("is in use again by {holder}")
-        }
-        (_, Some(confirmed)) if slot.confirmed > position => {
-            format!(
-                "was used by another client after the takeover, and is confirmed up to {confirmed}"
-            )
-        }
-        _ => return Ok(()),
-    };
-    let drop = Command::tailer("drop --keep-slot");
-    Err(
-        Error::transient(format!("replication slot {} {what}", ctx.slot_name())).with_step(
-            Step::with("stop the Debezium connector permanently, then run", drop),
-        ),
-    )
-}
-
-/// Describes the session that is using the slot, if any.
-async fn holder(ctx: &Context<'_>, slot: &Slot) -> Result<Option<String>> {
-    let Some(pid) = slot.active_pid else {
-        return Ok(None);
-    };
-    let sql = "SELECT concat_ws(', ', 'PID ' || pid, nullif(application_name, ''), usename || coalesce(' from ' || host(client_addr), ''))
-                   FROM pg_stat_activity WHERE pid = $1";
-    let session = ctx
-        .client()
-        .optional("read pg_stat_activity", sql, &[&pid])
-        .await?;
-    Ok(Some(
-        visible(&session.unwrap_or(format!("PID {pid}"))).into(),
+async fn take_slot(
+    ctx: &mut Context<'_>,
+    connector: &AdoptionPlan,
+    epoch: i64,
+    earlier: &RecordComparison,
+) -> Result<()> {
+    let slot = waits::wait_for_handover(ctx, connector).await?;
+    position::adopt(ctx, &slot, epoch).await?;
+    check_no_other_client(ctx).await?;
+    // On a quiet outbox, the first records might have arrived only during the wait.
+    let last = compare(ctx.config, ctx.client(), connector).await;
+    let compared = if last.records > 0 { &last } else { earlier };
+    print_differences(&compared.differences)?;
+    say(&format!(
+        "start the worker with `outbox-tailer run`\n{compared}"
     ))
 }

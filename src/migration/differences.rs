@@ -1,7 +1,7 @@
 //! Refuses a takeover that consumers would notice. `cutover` and the first `init` share this.
 
 use crate::config::accept::{Acceptable, Accepted, Difference};
-use crate::core::Step;
+use crate::core::{Diagnostic, Step};
 use crate::error::{Error, Result};
 
 /// Fails with the causes and remedies of the differences that the operator has not accepted.
@@ -21,11 +21,29 @@ pub(crate) fn refuse(found: &[Difference], accepted: &Accepted) -> Result<()> {
         .with_step(Step::new(accept).lossy()))
 }
 
+/// Fails if the pollers will not deliver some pending rows soon. No option accepts that, because the
+/// cutover would wait for those rows.
+pub(crate) fn refuse_stuck_rows(stuck: &[Diagnostic]) -> Result<()> {
+    if stuck.is_empty() {
+        return Ok(());
+    }
+    let causes = Vec::from_iter(stuck.iter().map(Diagnostic::cause));
+    let publish =
+        "to publish the pending rows now, whatever their age, stop the pollers and add --drain";
+    Err(
+        Error::usage("the cutover would hold every new event until all pending rows are delivered")
+            .because(causes.join("; "))
+            .with_steps(stuck.iter().flat_map(Diagnostic::steps))
+            .with_step(
+                Step::new(publish).giving_up("can put them behind newer events of their keys"),
+            ),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::Acceptable::{MovedKeys, Records};
     use super::*;
-    use crate::core::Diagnostic;
 
     fn refusal(accept: &[Acceptable], accept_differences: bool) -> Option<String> {
         let finding = |it| Diagnostic::new(it).with_hint(format!("fix {it}"));

@@ -1,15 +1,34 @@
-//! Pairs the records and rows of a sample, and counts their differences.
+//! Pairs the records and rows of a sample, and counts their differences, without I/O.
+//!
+//! | step | files |
+//! |---|---|
+//! | find each record's row | `pairing`, `recency` |
+//! | compare the two | `differences`, `json_members`, `timestamps` |
+//! | judge the records and rows that have no pair | `moved_keys`, `unrecorded` |
+//! | find rows that the worker would treat differently | `other_rows`, `resent_rows` |
+//! | find the poller's kind | `marking` |
+
+pub(super) mod differences;
+pub(super) mod json_members;
+pub(super) mod marking;
+pub(crate) mod moved_keys;
+pub(super) mod other_rows;
+pub(super) mod pairing;
+pub(super) mod recency;
+pub(super) mod resent_rows;
+pub(super) mod timestamps;
+pub(super) mod unrecorded;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::differences::{DifferenceKind, Occurrences, between};
+use self::differences::{DifferenceKind, Occurrences, between};
+use self::json_members::MemberChanges;
+use self::marking::{MarkSearch, PollerKind};
+use self::pairing::{Pairs, Predecessor, pair};
+use self::timestamps::timestamp_columns;
+use self::unrecorded::{Absence, UnrecordedRows};
 use super::excerpts::{header_name, some_of};
-use super::json_members::MemberChanges;
-use super::marking::{MarkSearch, PollerKind};
-use super::pairing::{Pairs, Predecessor, pair};
-use super::sample::{BuiltRecord, ComparedRecord, Pair, Sample};
-use super::timestamps::timestamp_columns;
-use super::unrecorded::{self, Absence, UnrecordedRows};
+use super::sampling::sample::{BuiltRecord, ComparedRecord, Pair, Sample};
 use crate::core::outbox_config::Time;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote;

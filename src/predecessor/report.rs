@@ -1,13 +1,13 @@
 //! Describes a comparison with a poller, for `compare`, `cutover` and `init`.
 
 use super::comparison::Comparison;
-use super::differences::DifferenceKind;
+use super::comparison::differences::DifferenceKind;
+use super::comparison::marking::PollerKind;
+use super::comparison::other_rows::{self, KindColumn};
+use super::comparison::unrecorded::UnrecordedRows;
+use super::comparison::{moved_keys, resent_rows};
 use super::excerpts::some_of;
-use super::marking::PollerKind;
-use super::other_rows::{self, KindColumn};
-use super::suggestion::{Suggestion, suggest};
-use super::unrecorded::UnrecordedRows;
-use super::{moved_keys, resent_rows};
+use super::settings::suggestion::{Suggestion, suggest};
 use crate::config::Config;
 use crate::config::accept::{Acceptable, Difference};
 use crate::core::{Diagnostic, plural::counted_as, quote};

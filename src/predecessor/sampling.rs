@@ -1,4 +1,10 @@
 //! Reads a [`Sample`] from Kafka, PostgreSQL and the schema registry, without changing any of them.
+//!
+//! `newest_records` reads the records, and `stored_rows` the rows from which they might have been built.
+
+mod newest_records;
+pub(super) mod sample;
+mod stored_rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,10 +12,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::Client;
 
+use self::sample::{BuildError, Extent, PublishedTable, Sample, SampledRow};
+use self::stored_rows::RowRequest;
 use super::columns::ID;
-use super::sample::{BuildError, Extent, PublishedTable, Sample, SampledRow};
-use super::stored_rows::{self, RowRequest};
-use super::{newest_records, pairing, routing};
+use super::comparison::pairing;
+use super::settings::routing;
 use crate::config::Config;
 use crate::core::{plural::counted, quote};
 use crate::error::Result;

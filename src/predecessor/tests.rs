@@ -3,10 +3,11 @@
 use postgres_types::Type;
 
 use super::DifferenceKind::{self, *};
+use super::comparison::other_rows;
 use super::report::{ReportOptions, report};
-use super::sample::{ComparedRecord, Sample, SampledRow};
-use super::suggestion::suggest;
-use super::{Comparison, Predecessor, PublishedTable, other_rows};
+use super::sampling::sample::{ComparedRecord, Sample, SampledRow};
+use super::settings::suggestion::suggest;
+use super::{Comparison, Predecessor, PublishedTable};
 use crate::config::accept::Acceptable;
 use crate::config::{self, Config, Overrides};
 use crate::core::{convert::Column, outbox_event::ColumnName, record::Partitioner};

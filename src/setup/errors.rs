@@ -2,8 +2,16 @@
 
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Step, plural::counted};
-use crate::error::Error;
+use crate::error::{Error, Result};
+use crate::output::note;
 use crate::state::undelivered::owed::Owed;
+
+/// Prints all errors but the last, which it returns.
+pub(crate) fn fail_with_all(mut errors: Vec<Error>) -> Result<()> {
+    let last = errors.pop();
+    errors.iter().for_each(|error| note(&error.line()));
+    last.map_or(Ok(()), Err)
+}
 
 /// Returns the error for a command that needs an inactive slot.
 pub(crate) fn slot_in_use(slot: &str, pid: impl std::fmt::Display) -> Error {

@@ -280,13 +280,6 @@ pub(super) async fn record_not_streamed(
     Ok(change)
 }
 
-/// Prints all errors but the last, which it returns.
-pub(crate) fn fail_with_all(mut errors: Vec<Error>) -> Result<()> {
-    let last = errors.pop();
-    errors.iter().for_each(|error| note(&error.line()));
-    last.map_or(Ok(()), Err)
-}
-
 /// Counts and prints the rows that a publisher has handled, whether or not it has finished.
 pub(super) fn report(rows: Option<ExistingRows>, counts: &mut RowCounts) {
     let Some(rows) = rows else { return };

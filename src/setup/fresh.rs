@@ -30,7 +30,8 @@ use crate::state::audit::{self, InitDetail, InitDoneDetail};
 use crate::state::context::Context;
 use crate::state::rows::deletes::DeleteCount;
 use crate::state::rows::ownership;
-use crate::state::slot::updates::Intent;
+use crate::state::schema::SlotRows;
+use crate::state::slot::{position, updates::Intent};
 use crate::state::undelivered::not_streamed;
 
 pub(super) async fn create(
@@ -39,10 +40,6 @@ pub(super) async fn create(
     epoch: i64,
 ) -> Result<RowCounts> {
     let is_new_publication = publication::create(ctx, Intent::StartAnew).await?;
-    if ctx.dry_run {
-        print_plan(ctx, args).await?;
-        return Ok(RowCounts::default());
-    }
     let mut restarts = Restarts::default();
     let created = loop {
         match Box::pin(create_slot_and_position(ctx, args, epoch)).await {
@@ -65,7 +62,21 @@ pub(super) async fn create(
     created
 }
 
-async fn print_plan(ctx: &Context<'_>, args: &InitOptions) -> Result<()> {
+/// Deletes what a setup has left that was interrupted before it had created the slot.
+pub(super) async fn forget_unfinished(ctx: &Context<'_>) -> Result<()> {
+    outln!("an earlier init did not finish; starting again");
+    let slot = ctx.slot_name();
+    let delete = [
+        position::delete_sql(slot),
+        SlotRows::NotStreamed.delete_sql(slot),
+    ];
+    let what = "delete the position row of the unfinished init";
+    ctx.execute(what, &delete.join(";\n")).await
+}
+
+/// Prints the statements of [`create`].
+pub(super) async fn print(ctx: &Context<'_>, args: &InitOptions) -> Result<()> {
+    publication::create(ctx, Intent::StartAnew).await?;
     let open = open_transactions(ctx.client(), Duration::ZERO).await?;
     let open = Vec::from_iter(open.into_iter().map(|open| open.description));
     if !open.is_empty() {

@@ -87,12 +87,6 @@ pub(crate) async fn validate_new_topics(ctx: &Context<'_>) -> Result<()> {
 /// above that of any record left by an earlier slot of this name, so that the old record cannot
 /// halt the new worker. With `overwrite`, a record that the worker would refuse is ignored.
 pub(crate) async fn prepare_witness(ctx: &Context<'_>, overwrite: bool) -> Result<i64> {
-    if ctx.dry_run {
-        if let Some(topic) = ctx.config.witness.topic() {
-            outln!("-- create the witness topic {topic} in Kafka if it does not exist");
-        }
-        return Ok(0);
-    }
     if let Some(created) = witness::prepare(ctx.config).await? {
         outln!("{created}");
     }
@@ -114,22 +108,32 @@ pub(crate) async fn prepare_witness(ctx: &Context<'_>, overwrite: bool) -> Resul
     }
 }
 
-pub(super) async fn create_topics(ctx: &Context<'_>) -> Result<()> {
-    let kafka = &ctx.config.kafka;
-    let (dead_letters, named) = topics_to_create(ctx.config);
+/// Prints the topics of [`prepare_witness`] and [`create_topics`].
+pub(super) fn print_new_topics(config: &Config) {
+    let (dead_letters, named) = topics_to_create(config);
+    if let Some(topic) = config.witness.topic() {
+        outln!("-- create the witness topic {topic} in Kafka if it does not exist");
+    }
     for topic in dead_letters {
-        if ctx.dry_run {
-            outln!("-- create the dead-letter topic {topic} in Kafka if it does not exist");
-        } else if kafka::create_dead_letter_topic(kafka, topic).await? {
+        outln!("-- create the dead-letter topic {topic} in Kafka if it does not exist");
+    }
+    for topic in named {
+        outln!(
+            "-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist"
+        );
+    }
+}
+
+pub(super) async fn create_topics(config: &Config) -> Result<()> {
+    let kafka = &config.kafka;
+    let (dead_letters, named) = topics_to_create(config);
+    for topic in dead_letters {
+        if kafka::create_dead_letter_topic(kafka, topic).await? {
             outln!("created dead-letter topic {topic}");
         }
     }
     for topic in &named {
-        if ctx.dry_run {
-            outln!(
-                "-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist"
-            );
-        } else if !kafka::exists(kafka, topic).await? {
+        if !kafka::exists(kafka, topic).await? {
             kafka::create_topic(kafka, topic).await?;
             kafka::wait_for_topic(kafka, topic).await?;
             outln!("created topic {topic}, as specified by kafka.new_topics");
@@ -140,11 +144,9 @@ pub(super) async fn create_topics(ctx: &Context<'_>) -> Result<()> {
 
 /// Fails if existing outbox rows are routed to more topics than `kafka.topics_max`.
 pub(super) async fn check_topic_count(ctx: &Context<'_>) -> Result<()> {
-    if !ctx.dry_run {
-        let count = topics_of_rows(ctx.client(), ctx.config).await?.len();
-        if count > ctx.config.kafka.topics_max {
-            return Err(Error::usage(too_many_topics(ctx.config, count)));
-        }
+    let count = topics_of_rows(ctx.client(), ctx.config).await?.len();
+    if count > ctx.config.kafka.topics_max {
+        return Err(Error::usage(too_many_topics(ctx.config, count)));
     }
     Ok(())
 }

@@ -20,19 +20,23 @@ const SCHEMA: &str = include_str!("../../migrations/worker/schema.sql");
 const UPGRADE: &str = include_str!("../../migrations/worker/upgrade-to-5.sql");
 const SAMPLE: &str = include_str!("../../migrations/sample/orders.sql");
 
-/// Creates the schema if it is missing. The dry run of a cutover prints a summary, not the SQL.
-pub(crate) async fn create(ctx: &Context<'_>, is_cutover: bool) -> Result<()> {
-    if schema::exists(ctx.client()).await? {
-        return Ok(());
-    }
-    if !ctx.dry_run {
+/// Creates the schema if it is missing.
+pub(super) async fn create(ctx: &Context<'_>) -> Result<()> {
+    if !schema::exists(ctx.client()).await? {
         let what = "create schema outbox_tailer";
         ctx.client().script(what, SCHEMA).await?;
         outln!("created schema outbox_tailer, version {VERSION}");
-    } else if is_cutover {
-        outln!("-- create schema outbox_tailer, version {VERSION}");
-    } else {
-        print_lines(SCHEMA);
+    }
+    Ok(())
+}
+
+/// Prints the statements of [`create`], or only a comment if `is_brief`.
+pub(super) async fn print_schema(ctx: &Context<'_>, is_brief: bool) -> Result<()> {
+    if !schema::exists(ctx.client()).await? {
+        match is_brief {
+            true => outln!("-- create schema outbox_tailer, version {VERSION}"),
+            false => print_lines(SCHEMA),
+        }
     }
     Ok(())
 }

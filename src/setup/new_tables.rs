@@ -121,17 +121,36 @@ pub(super) fn leave_out(tables: &mut Vec<TableConfig>, error: &Error) -> bool {
     tables.len() < before
 }
 
-/// Adds the tables. Those that the configuration names are added together, because a worker streams
-/// only if it names the recorded ones.
+/// Returns the groups of tables that are added in one transaction each. Those that the configuration names are
+/// added together, because a worker streams only if it names the recorded ones.
+fn batches(tables: &[TableConfig]) -> Vec<Vec<TableConfig>> {
+    let (matched, named): (Vec<_>, Vec<_>) = tables.iter().cloned().partition(is_matched);
+    let matched = matched.chunks(BATCH_TABLES).map(<[_]>::to_vec);
+    let all = [named].into_iter().chain(matched);
+    all.filter(|batch| !batch.is_empty()).collect()
+}
+
+/// Prints the statements of [`add`].
+pub(super) async fn print(
+    ctx: &Context<'_>,
+    args: &InitOptions,
+    tables: &[TableConfig],
+) -> Result<()> {
+    for batch in batches(tables) {
+        let config = &restricted(ctx.config, batch);
+        let switch = Switch::for_new_tables(ctx.client(), config).await?;
+        print_batch(args, config, switch.as_ref());
+    }
+    Ok(())
+}
+
 pub(super) async fn add(
     ctx: &mut Context<'_>,
     args: &InitOptions,
-    tables: Vec<TableConfig>,
+    tables: &[TableConfig],
     outcome: &mut SetupOutcome,
 ) -> Result<()> {
-    let (matched, named): (Vec<_>, _) = tables.into_iter().partition(is_matched);
-    let matched = matched.chunks(BATCH_TABLES).map(<[_]>::to_vec);
-    for batch in [named].into_iter().chain(matched) {
+    for batch in batches(tables) {
         let mut config = restricted(ctx.config, batch);
         let mut restarts = Restarts::default();
         while !config.tables.is_empty() {
@@ -155,11 +174,6 @@ async fn add_batch(
     config: &Config,
     outcome: &mut SetupOutcome,
 ) -> Result<()> {
-    if ctx.dry_run {
-        let switch = Switch::for_new_tables(ctx.client(), config).await?;
-        print_plan(args, config, switch.as_ref());
-        return Ok(());
-    }
     let mut rows = existing_rows::publisher(config, args).await?;
     let mut was_member = false;
     if rows.is_some() {
@@ -189,7 +203,7 @@ async fn add_batch(
     Ok(())
 }
 
-fn print_plan(args: &InitOptions, config: &Config, switch: Option<&Switch>) {
+fn print_batch(args: &InitOptions, config: &Config, switch: Option<&Switch>) {
     let has = |policy| !args.tables_with(policy, &config.tables).is_empty();
     let rows = if has(Policy::Publish) {
         outln!("-- publish the existing rows of the added tables");

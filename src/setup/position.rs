@@ -43,23 +43,39 @@ pub(crate) async fn create_position_row(
     witness::write_once(config, &record).await
 }
 
+fn confirmed_lsn(name: &str, slot: &Slot) -> Result<Lsn> {
+    let missing = || {
+        Error::usage(format!(
+            "replication slot {name} has no confirmed_flush_lsn yet"
+        ))
+    };
+    slot.confirmed.ok_or_else(missing)
+}
+
+/// Returns the server's identity and its earlier timelines.
+async fn read_system(ctx: &Context<'_>) -> Result<(System, Vec<(u32, Lsn)>)> {
+    let mut replication = ctx.replication().await?;
+    let system = replication.identify_system().await?;
+    let history = replication.timeline_history(system.timeline).await?;
+    Ok((system, history))
+}
+
+/// Prints what [`adopt`] would do, or fails as it would.
+pub(crate) async fn print_adoption(ctx: &Context<'_>, slot: &Slot) -> Result<()> {
+    let name = ctx.slot_name();
+    let confirmed = confirmed_lsn(name, slot)?;
+    read_system(ctx).await?;
+    outln!("-- create the position row for replication slot {name} at {confirmed}");
+    Ok(())
+}
+
 /// Adopts an existing slot: creates a position row at its confirmed_flush_lsn, and records the
 /// outbox rows that it will not stream. If it was split off another slot, it takes over what that
 /// one owes instead.
 pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Result<()> {
     let (config, name) = (ctx.config, ctx.slot_name());
-    let confirmed = slot.confirmed.ok_or_else(|| {
-        Error::usage(format!(
-            "replication slot {name} has no confirmed_flush_lsn yet"
-        ))
-    })?;
-    let mut replication = ctx.replication().await?;
-    let system = replication.identify_system().await?;
-    let history = replication.timeline_history(system.timeline).await?;
-    if ctx.dry_run {
-        outln!("-- create the position row for replication slot {name} at {confirmed}");
-        return Ok(());
-    }
+    let confirmed = confirmed_lsn(name, slot)?;
+    let (system, history) = read_system(ctx).await?;
     let origin = split::find_origin(ctx).await?;
     let mut reader = ctx.connect().await?;
     let what = "write the position row";

@@ -3,19 +3,15 @@
 use tokio_postgres::types::Json;
 
 use crate::config::{Config, TableConfig};
-use crate::core::{
-    Diagnostic, Step, outbox_config::prefix_name, quote::Command, start_check::Slot,
-};
+use crate::core::{Diagnostic, Step, outbox_config::prefix_name, quote::Command};
 use crate::error::{Destructive, Error, ErrorKind, Result};
+use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::synchronous_standby::require_no_match;
-use crate::postgres::{Query, catalog::slot::database};
-use crate::setup::errors::{handback_unfinished, slot_in_use};
-use crate::setup::{existing_rows, options::InitOptions};
+use crate::setup::errors::handback_unfinished;
 use crate::state::context::Context;
 use crate::state::rows::ownership;
 use crate::state::schema;
-use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::PositionRow;
 use crate::state::{audit, tables};
 
@@ -126,84 +122,4 @@ pub(crate) fn new_partitioned(row: Option<&PositionRow>, now: &Descriptor) -> Op
             .with_hint("upgrade to PostgreSQL 15 or later, or use a table without partitions")
             .with_step(accept.giving_up("loses the events of a partition that is added otherwise")),
     )
-}
-
-/// Checks the options against the existing slot, position row, publication and rows.
-pub(super) async fn check(
-    ctx: &Context<'_>,
-    args: &InitOptions,
-    row: Option<&PositionRow>,
-    slot: Option<&Slot>,
-) -> Result<()> {
-    refuse_unsafe_server(ctx).await?;
-    let (config, name) = (ctx.config, ctx.slot_name());
-    let is_complete =
-        slot.is_some() || (row.is_some() && audit::was_completed(ctx.client(), name).await?);
-    if let Some(adopted) = &args.adopt_slot {
-        if adopted != name {
-            return Err(Error::usage(format!(
-                "--adopt-slot {adopted} does not match the configured replication slot {name}"
-            ))
-            .with_hint(format!("set postgres.slot or --slot to {adopted}")));
-        }
-        if slot.is_none() {
-            return Err(Error::usage(format!(
-                "cannot apply --adopt-slot: replication slot {adopted} does not exist"
-            )));
-        }
-    }
-    let now = ctx.describe().await?;
-    // What halts a worker is a usage error here if another option or slot name avoids it.
-    let usage = |problem: StartProblem| Error::usage(problem.error().diagnostic());
-    match diagnosis::existing(name, slot, row.is_some(), &database(ctx.client()).await?) {
-        None => {}
-        Some(problem @ StartProblem::SlotKind { .. }) => return Err(usage(problem)),
-        Some(_) if args.start_over => {}
-        // An interrupted setup leaves a position row whose slot never existed.
-        Some(StartProblem::SlotMissing(_)) if !is_complete => {}
-        Some(StartProblem::SlotMissing(what) | StartProblem::SlotLost(what))
-            if config.recover.automatic =>
-        {
-            return Err(Error::transient(what)
-                .with_hint("a running worker recovers by itself (recover.automatic), so run this command again afterwards")
-                .with_step(Step::with("if it has declined,", Command::tailer("status")).followed_by(" says why")));
-        }
-        Some(problem @ StartProblem::SlotMissing(_)) => {
-            return Err(usage(problem).with_step(Step::new("to abandon the events that were not streamed yet instead, add --start-over --from-now").lossy()));
-        }
-        // Without its publication the slot cannot be adopted, which is reported below.
-        Some(StartProblem::PositionMissing { .. })
-            if args.adopt_slot.is_some() || now.publication.is_none() => {}
-        Some(problem @ StartProblem::PositionMissing { .. }) => return Err(usage(problem)),
-        Some(problem) => return Err(problem.error()),
-    }
-    // Like a first setup, `--start-over` accepts any suitable existing publication.
-    let needs_new_row = row.is_none() || args.start_over;
-    if needs_new_row && let Some(pid) = slot.and_then(|slot| slot.active_pid) {
-        return Err(slot_in_use(name, pid));
-    }
-    if args.start_over && row.is_none() && slot.is_none() {
-        return Err(Error::usage(format!(
-            "cannot apply --start-over: neither replication slot {name} nor its position row exists"
-        )));
-    }
-    match (now.problem_message(ctx.publication()), &now.publication) {
-        (Some(problem), None) if now.filtered => return Err(Error::usage(problem)),
-        (Some(problem), Some(_)) if needs_new_row => {
-            return Err(Error::usage(problem).with_hint(
-                "then run this command again, which does not alter an existing publication itself",
-            ));
-        }
-        _ => {}
-    }
-    if slot.is_some()
-        && row.is_none()
-        && let Some(problem) = diagnosis::missing_publication(config, false, &now)
-    {
-        return Err(problem.error());
-    }
-    if slot.is_none() || args.start_over {
-        existing_rows::fail_with_all(existing_rows::check(ctx, args, &config.tables).await?)?;
-    }
-    Ok(())
 }

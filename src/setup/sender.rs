@@ -12,15 +12,15 @@ use crate::state::context::Context;
 /// A pattern can match every topic of a cluster. This many show whether a broker leads many partitions.
 const ROUTED_TOPICS_MAX: usize = 200;
 
-/// Does nothing if the stream exists, or if the configuration leaves no choice. Call it once the topics
-/// and the schema exist.
+/// Returns `false` if the stream exists, or if the configuration leaves no choice.
+pub(super) async fn has_choice(ctx: &Context<'_>) -> Result<bool> {
+    Ok(ctx.config.kafka.required_sender().is_none() && ctx.row().await?.is_none())
+}
+
+/// Call this once the topics and the schema exist.
 pub(super) async fn choose(ctx: &Context<'_>) -> Result<()> {
     let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
-    if config.kafka.required_sender().is_some() || ctx.row().await?.is_some() {
-        return Ok(());
-    }
-    if ctx.dry_run {
-        outln!("-- choose the sender");
+    if !has_choice(ctx).await? {
         return Ok(());
     }
     let choice = match split::find_origin(ctx).await? {

@@ -50,7 +50,7 @@ pub(crate) struct FlagColumn {
     pub delivered: String,
 }
 
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub struct FlagArgs {
     /// Flag or status column by which pollers select rows; the cutover trigger also sets it
     #[arg(long, value_name = "NAME")]
@@ -86,7 +86,7 @@ impl FlagColumn {
     }
 
     /// Returns the column's name, its pending value and its delivered value, quoted for SQL.
-    fn quoted(&self) -> [String; 3] {
+    pub(crate) fn quoted(&self) -> [String; 3] {
         [
             escape_identifier(&self.column),
             escape_literal(&self.pending),
@@ -190,11 +190,7 @@ impl CutoverTable {
             let oid = now.require_oid(&name)?;
             check_ownership_column(client, table, oid, column, given)
                 .await?
-                .map_err(|obstacle| {
-                    Error::usage(format!("cannot use the cutover trigger on table {name}"))
-                        .because(obstacle.cause())
-                        .with_steps(obstacle.steps())
-                })?;
+                .map_err(|obstacle| refusal(table, &obstacle))?;
             let function = function_name(client, oid).await?;
             let (flag, installed_delayed) = match read_comment(client, table).await? {
                 Some(comment) => (Some(comment.flag), comment.delayed),
@@ -228,6 +224,23 @@ impl CutoverTable {
             });
         }
         Ok(all)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_test(config: TableConfig, oid: u32, flag: Option<FlagColumn>) -> Self {
+        CutoverTable {
+            table: qualified(&config),
+            config,
+            oid,
+            column: OwnerColumn("published_at".to_owned()),
+            function: "outbox_tailer.stamp".to_owned(),
+            flag,
+            flag_equality: Equality::default(),
+            delayed: Vec::new(),
+            installed_delayed: Vec::new(),
+            is_constrained: false,
+            leave_unpublished: None,
+        }
     }
 
     /// Returns the SQL condition for rows that are flagged as delivered but have no delivery
@@ -403,6 +416,16 @@ CREATE OR REPLACE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {table} FOR EACH 
 ALTER TABLE {table} ENABLE ALWAYS TRIGGER {trigger}{comment}"
         )
     }
+}
+
+/// Returns the error for a table that cannot have the cutover trigger.
+pub(crate) fn refusal(table: &TableConfig, obstacle: &Diagnostic) -> Error {
+    Error::usage(format!(
+        "cannot use the cutover trigger on table {}",
+        table.name()
+    ))
+    .because(obstacle.cause())
+    .with_steps(obstacle.steps())
 }
 
 /// The comment on the function of a cutover trigger that maintains a flag.

@@ -45,7 +45,7 @@ impl<'a> Context<'a> {
         dry_run: bool,
         wait: u64,
     ) -> Result<Self> {
-        let ctx = Self::open_to_set_up(config, locks, dry_run, wait).await?;
+        let ctx = Self::connect_and_lock(config, locks, dry_run, wait).await?;
         // Each command explains a missing schema or privilege in its own way.
         match position::read(ctx.client(), ctx.slot_name()).await {
             Err(e) if e.typed_cause() == Some(&Cause::EarlierSchema) => Err(e),
@@ -53,8 +53,39 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Works like [`Self::open`], for a command that upgrades the schema.
+    /// Works like [`Self::open`], for a command that upgrades the schema. The session of a dry run is read-only.
     pub(crate) async fn open_to_set_up(
+        config: &'a Config,
+        locks: &[Lock],
+        dry_run: bool,
+        wait: u64,
+    ) -> Result<Self> {
+        let ctx = Self::connect_and_lock(config, locks, dry_run, wait).await?;
+        ctx.limit_dry_run(true).await?;
+        Ok(ctx)
+    }
+
+    /// Runs `trial`, which may write even in a dry run, and must roll back whatever it writes.
+    pub(crate) async fn with_trial_writes(
+        &self,
+        trial: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        self.limit_dry_run(false).await?;
+        trial.await?;
+        self.limit_dry_run(true).await
+    }
+
+    async fn limit_dry_run(&self, is_read_only: bool) -> Result<()> {
+        if !self.dry_run {
+            return Ok(());
+        }
+        let sql = format!("SET default_transaction_read_only = {is_read_only}");
+        self.client()
+            .script("set the access mode of the dry run", &sql)
+            .await
+    }
+
+    async fn connect_and_lock(
         config: &'a Config,
         locks: &[Lock],
         dry_run: bool,

@@ -6,15 +6,19 @@ use serde_json::json;
 use strum::VariantArray as _;
 
 use crate::check::{
-    self, CheckArgs, Finding, Severity,
+    self, CheckArgs, Finding, Purpose, Severity,
     kinds::{Fault, Warning},
 };
 use crate::config::{
     Config, Overrides, SenderChoice, did_you_mean, effective::Setting, environment, offline,
 };
 use crate::core::{plural::counted, quote};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::migration::cutover::{CutoverArgs, preview};
 use crate::output::print;
+use crate::setup::{init, options::InitOptions, preconditions::refuse_after_handback};
+use crate::state::context::Context;
+use crate::state::tables::{Scope, expand_connecting};
 
 /// These findings only say that a server is unreachable, which does not prove a misconfiguration.
 const UNREACHABLE: [Fault; 3] = [
@@ -30,8 +34,71 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         "replication slot {}, its publication, tables and topics",
         config.postgres.slot
     );
-    let (findings, sender) = check::run(config, args).await;
+    let (mut findings, sender) = check::run(config, args).await;
+    // The command would refuse these findings too, and they say more.
+    let is_refused = |it: &Finding| {
+        (it.is_fault() && !it.is(Fault::NotSetUp))
+            || it.is(Warning::Unfenceable)
+            || it.is(Warning::SecondSlot)
+    };
+    if !findings.iter().any(is_refused) {
+        findings.splice(..0, Box::pin(refusals(config, args)).await);
+    }
     report(findings, &[], sender, &subject, args)
+}
+
+/// Returns a fault for each refusal in the plan of the command that `--for` names.
+async fn refusals(config: &Config, args: &CheckArgs) -> Vec<Finding> {
+    let Some(purpose @ (Purpose::Init | Purpose::Cutover)) = args.purpose else {
+        return Vec::new();
+    };
+    let found = async {
+        let scope = match purpose {
+            Purpose::Init => Scope::Matching,
+            _ => Scope::Streamed,
+        };
+        let config = &expand_connecting(config, scope).await?;
+        let ctx = &Context::open_to_set_up(config, &[], true, 0).await?;
+        if purpose == Purpose::Init {
+            return preview_init(ctx).await;
+        }
+        let args = CutoverArgs {
+            column: args.column.clone(),
+            flag: args.flag.clone(),
+            ..CutoverArgs::default()
+        };
+        preview::refusals(ctx, &args).await
+    };
+    let fault = |kind, error: &Error| {
+        Finding::of(
+            kind,
+            &error.diagnostic(),
+            "a command that finds nothing to refuse",
+        )
+    };
+    match found.await {
+        Ok(refusals) => refusals
+            .iter()
+            .map(|it| fault(Fault::CommandRefuses, it))
+            .collect(),
+        Err(e) if e.kind == ErrorKind::Transient => vec![fault(Fault::NotChecked, &e)],
+        Err(e) => vec![fault(Fault::CommandRefuses, &e)],
+    }
+}
+
+/// Plans `init` with the option for existing rows, because those have a warning of their own.
+async fn preview_init(ctx: &Context<'_>) -> Result<Vec<Error>> {
+    let options = InitOptions {
+        dry_run: true,
+        from_now: true,
+        ..InitOptions::default()
+    };
+    // It leaves such a stream to the takeover.
+    if ctx.config.worker.wait_for_takeover && ctx.is_fresh().await? {
+        return Ok(Vec::new());
+    }
+    refuse_after_handback(ctx).await?;
+    init::plan(ctx, &options).await.map(|_| Vec::new())
 }
 
 /// Works like [`check`] without any connection, and also prints the settings.

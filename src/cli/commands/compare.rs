@@ -6,6 +6,8 @@ mod report;
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use tokio_postgres::Client;
+
 use self::report::{Alternative, CompareReport};
 use crate::check::server::Server;
 use crate::cli::args::CompareArgs;
@@ -13,7 +15,8 @@ use crate::config::accept::Acceptable;
 use crate::config::draft::{self, Draft, DraftFile, WAIT_FOR_TAKEOVER};
 use crate::config::{self, Config, Overrides, TableConfig, qualified, reject_with_hint};
 use crate::core::{Diagnostic, Step, quote};
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::migration::cutover::preview;
 use crate::migration::steps::{self, Activity, Operator, Takeover};
 use crate::outbox::order::{EventOrder, order_of};
 use crate::outbox::reading::READ_TABLE;
@@ -21,8 +24,8 @@ use crate::output::Report as _;
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::table_parameters;
-use crate::predecessor::{self, BUILT_AT_COMMIT, PollerKind, Subject, Survey};
-use crate::setup::trigger::{self, FlagColumn};
+use crate::predecessor::{self, BUILT_AT_COMMIT, FlagMark, PollerKind, Subject, Survey};
+use crate::setup::trigger::FlagArgs;
 use crate::state::slot::updates::UpdateFacts;
 use crate::state::tables::{self, Scope};
 
@@ -234,9 +237,13 @@ async fn plan(
     report
         .choices
         .extend(unsuitable.iter().map(Diagnostic::to_string));
-    if let Some(obstacle) = trigger_obstacle(&server.sql.client, survey).await? {
-        report.choices.push(obstacle.to_string());
-        report.steps = obstacle.steps();
+    let refusals = refusals_of_cutover(&server.sql.client, survey).await?;
+    if !refusals.is_empty() {
+        report.choices.extend(refusals.iter().map(Error::line));
+        report.steps = refusals
+            .iter()
+            .flat_map(|it| it.diagnostic().steps())
+            .collect();
         return Ok(report);
     }
     let updates = UpdateFacts::before_setup(&server.sql.client, config).await?;
@@ -294,31 +301,36 @@ async fn plan(
     Ok(report)
 }
 
-/// Says why `cutover` would refuse to create its trigger for this kind of poller.
-async fn trigger_obstacle(client: &impl Query, survey: &Survey) -> Result<Option<Diagnostic>> {
+/// Returns what `cutover` would refuse for this kind of poller, and no option accepts.
+async fn refusals_of_cutover(client: &Client, survey: &Survey) -> Result<Vec<Error>> {
     let (column, flag) = match &survey.comparison.kinds[..] {
-        [PollerKind::Timestamp { column }] => (column, None),
+        [PollerKind::Timestamp { column }] => (column, FlagArgs::default()),
         // Without its values, a constraint that ties the flag to the timestamp would seem to fail.
-        [kind @ PollerKind::Flag(mark)] if kind.is_complete() => {
-            let values = mark.pending.clone().zip(mark.delivered.clone());
-            let flag = values.map(|(pending, delivered)| FlagColumn {
-                column: mark.column.clone(),
-                pending,
-                delivered,
-            });
-            (&mark.timestamp, flag)
+        [
+            PollerKind::Flag(FlagMark {
+                column,
+                timestamp,
+                pending: Some(pending),
+                delivered: Some(delivered),
+                ..
+            }),
+        ] => {
+            let flag = FlagArgs {
+                flag: Some(column.clone()),
+                pending: pending.clone(),
+                delivered: delivered.clone(),
+            };
+            (timestamp, flag)
         }
-        _ => return Ok(None),
+        _ => return Ok(Vec::new()),
     };
-    for table in &survey.config.tables {
-        let oid = oid_of(client, table).await?;
-        if let Some(why) = trigger::conflict(client, oid, column, None, flag.as_ref()).await? {
-            let fact = format!("cannot use the cutover trigger on table {}", table.name());
-            let obstacle = Diagnostic::new(fact).with_detail(why.cause());
-            return Ok(Some(obstacle.with_steps(why.steps())));
-        }
-    }
-    Ok(None)
+    Box::pin(preview::refusals_as_reader(
+        client,
+        &survey.config,
+        column,
+        flag,
+    ))
+    .await
 }
 
 async fn oid_of(client: &impl Query, table: &TableConfig) -> Result<u32> {

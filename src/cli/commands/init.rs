@@ -15,6 +15,7 @@ use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitab
 use crate::postgres::catalog::{delayed, slot::database};
 use crate::predecessor::{self, PublishedTable};
 use crate::republish::existing_rows::faulty_table;
+use crate::setup::errors::fail_with_all;
 use crate::setup::locks::lock_out_writers;
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::{existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions};
@@ -81,16 +82,16 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         check_columns(ctx.client(), &config.tables).await?;
         require_privileges(config, Purpose::Init).await?;
     }
-    let found = init::validate(&ctx, args).await?;
+    let plan = init::plan(&ctx, args).await?;
     // An `init` that has nothing to do also works with the worker's role.
-    if !found.changes.is_empty() && !args.dry_run {
+    if !plan.changes.is_empty() && !args.dry_run {
         require_privileges(config, Purpose::Init).await?;
     }
     let takeover = review_takeover(&ctx, args).await?;
     if !args.dry_run {
         takeover.iter().for_each(|line| outln!("{line}"));
     }
-    let found = init::prepare(&mut ctx, args, found).await?;
+    let epoch = init::prepare(&ctx, args, &plan).await?;
     let row = ctx.row().await?.filter(|_| !args.start_over);
     let is_due = |table: &TableConfig| {
         let is_new = row
@@ -101,7 +102,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     hazards::warn(hazards::check(config, is_due).await);
     // A running worker needs its privileges on a table as soon as that is added.
     let grants = grant_to_worker(&ctx, args).await?;
-    let mut outcome = init::complete(&mut ctx, args, found).await?;
+    let mut outcome = init::complete(&mut ctx, args, plan, epoch).await?;
     outcome.left_out.append(&mut left_out);
     if args.accept_kafka {
         kafka::accept(&ctx).await?;
@@ -130,7 +131,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         takeover.iter().for_each(|line| note(line));
     }
     print_json(&ctx, args, &outcome, grants).await?;
-    existing_rows::fail_with_all(outcome.left_out)
+    fail_with_all(outcome.left_out)
 }
 
 /// Fails wherever the later steps would refuse an existing stream, so that its worker keeps running.
@@ -139,24 +140,24 @@ async fn check_before_upgrade(
     args: &InitOptions,
     left_out: &[Error],
 ) -> Result<()> {
-    let found = init::validate(ctx, args).await?;
-    if let Some(e) = left_out.iter().chain(found.changes.left_out()).next() {
+    let changes = init::plan(ctx, args).await?.changes;
+    if let Some(e) = left_out.iter().chain(changes.left_out()).next() {
         return Err(Error::usage(e.diagnostic()));
     }
     if args.dry_run {
         return Ok(());
     }
-    if (found.changes.removes_any() || args.accept_kafka) && ctx.active_pid().await?.is_some() {
+    if (changes.removes_any() || args.accept_kafka) && ctx.active_pid().await?.is_some() {
         let slot = ctx.slot_name();
         return Err(Error::usage(format!(
             "cannot remove a table or a prefix, or apply --accept-kafka, while replication slot {slot} is in use"
         ))
         .with_hint("upgrade without that change first, or let the worker catch up and stop it"));
     }
-    if !found.changes.is_empty() {
+    if !changes.is_empty() {
         require_privileges(ctx.config, Purpose::Init).await?;
         // Adding a table waits for its open writers.
-        lock_out_writers(ctx.client(), found.changes.added(), ctx.wait).await?;
+        lock_out_writers(ctx.client(), changes.added(), ctx.wait).await?;
         ctx.client()
             .script("unlock the outbox table", "ROLLBACK")
             .await?;

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
-use super::{cautions, drain, preflight, unpublished};
+use super::{cautions, drain, preflight, privileges, unpublished};
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
 use crate::core::outbox_event::ColumnName;
@@ -111,11 +111,11 @@ pub(super) async fn cutover(
         );
     }
     refuse_delayed_rows(ctx, table, &backlog).await?;
-    preflight::privileges(ctx, false).await?;
+    privileges::require(&privileges::read(ctx.client(), ctx.config).await?.to_set_up)?;
     let (mut unrecorded_ids, mut is_tested) = (BTreeMap::new(), true);
     // A run that resumes skips the events that it finds in the topic, so their order no longer matters.
     if begun.is_none() {
-        init::validate(ctx, setup).await?;
+        init::plan(ctx, setup).await?;
         is_tested = preflight::stored_events(ctx, table, &backlog).await?;
         // The sample cannot select rows by a member.
         let delivered = match table.member(&ColumnName::new(column)) {

@@ -10,8 +10,15 @@ use crate::postgres::catalog::creation_time::{creation_time, old_age};
 use crate::setup::trigger::CutoverTable;
 use crate::state::context::Context;
 
+pub(super) async fn warn(ctx: &Context<'_>, tables: &[CutoverTable], drain: bool) -> Result<()> {
+    for table in tables {
+        warn_of_table(ctx, table, drain).await?;
+    }
+    Ok(())
+}
+
 /// Prints the number of old pending rows, or of all pending rows if no column gives their age.
-pub(super) async fn warn(ctx: &Context<'_>, table: &CutoverTable, drain: bool) -> Result<()> {
+async fn warn_of_table(ctx: &Context<'_>, table: &CutoverTable, drain: bool) -> Result<()> {
     let columns = read_columns(ctx.client(), &table.config).await?;
     let mut condition = table.is_pending();
     let (label, age) = match creation_time(&columns, &table.config.timestamp, &table.column.0) {

@@ -1,12 +1,12 @@
-//! Checks for the later steps of a cutover. They run before its first change, and in a dry run too.
+//! Compares the worker's records with the pollers', and tests the rows that a cutover will publish itself.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use super::{cautions, drain::begin};
+use super::drain::begin;
 use crate::config::{TableConfig, WitnessConfig, accept::Accepted};
 use crate::core::quote;
-use crate::core::{Diagnostic, Step, row::EventOrigin};
+use crate::core::{Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::migration::differences;
@@ -15,44 +15,12 @@ use crate::outbox::schemas::{FetchError, SchemaFetcher};
 use crate::outbox::topics::{check_topic_count, topics_of_matching_rows, topics_of_rows};
 use crate::outbox::{reading::READ_TABLE, records::RecordBuilder};
 use crate::output::{closing_note, note};
-use crate::postgres::catalog::descriptor::table_parameters;
 use crate::postgres::catalog::tables::{tables, topic};
-use crate::postgres::{
-    CouldNot, Query, encoding::Utf8Converter, errors::privilege_steps, query::Params,
-    time::postgres_micros,
-};
+use crate::postgres::{CouldNot, encoding::Utf8Converter, time::postgres_micros};
 use crate::predecessor::{self, BacklogRequest, Poller, PublishedTable};
 use crate::setup::kafka::require_topics;
-use crate::setup::trigger::{CutoverTable, FlagColumn};
+use crate::setup::trigger::CutoverTable;
 use crate::state::context::Context;
-
-/// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
-const MISSING_PRIVILEGES: &str = "
-WITH missing AS (SELECT NOT EXISTS (SELECT FROM pg_publication WHERE pubname::text = $3) AS publication)
-SELECT 'ownership of table ' || c.oid::regclass
-FROM missing, unnest($1::text[], $2::text[]) AS w(schema, name)
-JOIN pg_namespace n ON n.nspname = w.schema JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
-WHERE ($4 OR missing.publication) AND NOT pg_has_role(c.relowner, 'USAGE')
-UNION ALL
-SELECT 'CREATE on database ' || quote_ident(current_database()) FROM missing
-WHERE (missing.publication OR to_regnamespace('outbox_tailer') IS NULL) AND NOT has_database_privilege(current_database(), 'CREATE')
-UNION ALL
-SELECT w.privilege || ' on outbox_tailer.' || w.name
-FROM (VALUES ('audit', 'INSERT'), ('position', 'UPDATE')) AS w(name, privilege)
-JOIN pg_class c ON c.relnamespace = to_regnamespace('outbox_tailer') AND c.relname = w.name
-WHERE NOT has_table_privilege(c.oid, w.privilege)";
-
-/// Prints what the trigger means for the pollers, alerts and jobs that read its columns.
-pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
-    let selected = quote::quoted_identifier(flag.map_or(column, |flag| &flag.column));
-    note(&format!(
-        "pollers must select rows by column {selected}, or they publish the worker's events a second time; that includes pollers that delete rows, or claim them by another column; stop any that do not as soon as the cutover is complete"
-    ));
-    note(
-        "no new row is pending after the cutover, so an alert on the oldest pending row never fires again; alert on outbox_tailer_slot_lag_seconds instead",
-    );
-    note(&cautions::cleanup_jobs(column));
-}
 
 /// Prints how the worker's records differ from the pollers', and returns that review.
 /// Fails if the rows are routed to too many topics, or if consumers would notice the takeover and
@@ -98,20 +66,9 @@ pub(super) async fn rows_and_records(
         published.push(polled);
     }
     let review = records(ctx, published, accepted).await?;
-    if drain {
-        differences::refuse(&review.stuck_rows(), accepted)?;
-    } else if !review.stuck.is_empty() {
-        let causes = Vec::from_iter(review.stuck.iter().map(Diagnostic::cause));
-        let publish =
-            "to publish the pending rows now, whatever their age, stop the pollers and add --drain";
-        return Err(Error::usage(
-            "the cutover would hold every new event until all pending rows are delivered",
-        )
-        .because(causes.join("; "))
-        .with_steps(review.stuck.iter().flat_map(Diagnostic::steps))
-        .with_step(
-            Step::new(publish).giving_up("can put them behind newer events of their keys"),
-        ));
+    match drain {
+        true => differences::refuse(&review.stuck_rows(), accepted)?,
+        false => differences::refuse_stuck_rows(&review.stuck)?,
     }
     Ok(review)
 }
@@ -122,40 +79,6 @@ pub(super) fn polled(table: &CutoverTable, is_delivered: &str) -> PublishedTable
     polled.late_columns = vec![table.column.name().to_owned()];
     (polled.late_columns).extend(table.flag.iter().map(|flag| flag.column.clone()));
     polled
-}
-
-/// Fails if the role lacks a privilege that the cutover needs.
-pub(super) async fn privileges(ctx: &Context<'_>, changes_triggers: bool) -> Result<()> {
-    let (schemas, tables) = table_parameters(&ctx.config.tables);
-    require_none(
-        ctx,
-        MISSING_PRIVILEGES,
-        &[&schemas, &tables, &ctx.publication(), &changes_triggers],
-    )
-    .await
-}
-
-/// Fails if the role cannot mark the rows that `--drain` publishes.
-pub(super) async fn may_update(ctx: &Context<'_>) -> Result<()> {
-    let sql = "SELECT 'UPDATE on table ' || c.oid::regclass FROM unnest($1::text[], $2::text[]) AS w(schema, name)
-               JOIN pg_namespace n ON n.nspname = w.schema JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
-               WHERE NOT has_any_column_privilege(c.oid, 'UPDATE')";
-    let (schemas, tables) = table_parameters(&ctx.config.tables);
-    require_none(ctx, sql, &[&schemas, &tables]).await
-}
-
-/// `sql` lists the missing privileges.
-async fn require_none(ctx: &Context<'_>, sql: &str, parameters: Params<'_>) -> Result<()> {
-    let missing: Vec<String> = ctx
-        .client()
-        .rows("read the role's privileges", sql, parameters)
-        .await?;
-    if missing.is_empty() {
-        return Ok(());
-    }
-    Err(Error::usage("permission denied")
-        .because(format!("the role lacks {}", missing.join(", ")))
-        .with_steps(privilege_steps()))
 }
 
 /// Fails if the witness record cannot be read or the witness file cannot be written. A dry run

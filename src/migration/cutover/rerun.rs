@@ -1,150 +1,24 @@
-//! Reads the state that an earlier cutover left, and checks that it can be resumed or repeated.
+//! Keeps each key in order when a cutover is repeated, after rows have bypassed its trigger.
 
 use tokio_postgres::Transaction;
 
-use super::preflight;
+use super::shared::triggers_sql;
 use crate::core::quote::{self, Command};
 use crate::core::{Lsn, Step, plural::counted};
 use crate::error::{Destructive, Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, slot_changes};
-use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::event::output};
-use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger, is_outdated};
-use crate::setup::{errors::handback_unfinished, locks::alter_tables};
+use crate::setup::trigger::{CutoverTable, TriggerMode};
 use crate::state::context::Context;
 use crate::state::rows::acknowledged::SlotState;
-use crate::state::rows::ownership::OwnershipPhase::{Draining, Returning, Streaming};
-use crate::state::rows::ownership::{self, Ownership, POLLERS_COLUMN};
-use crate::state::schema;
-use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::position;
 use crate::state::undelivered::parked;
-
-/// Returns the ownership column of an earlier cutover, or the default column if there was none.
-pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
-    if schema::exists(ctx.client()).await?
-        && let Some(ownership) = Ownership::read(ctx.client(), ctx.slot_name()).await?
-        && let Some(column) = ownership.columns.values().next()
-    {
-        return Ok(column.name().to_owned());
-    }
-    Ok(POLLERS_COLUMN.to_owned())
-}
-
-/// Returns the state that an earlier run of this cutover recorded, or an error if the current state
-/// rules out a cutover. An unfinished handback does, unless it waits for a worker that has halted at a
-/// row that bypassed the trigger.
-pub(super) async fn earlier_cutover(
-    ctx: &Context<'_>,
-    tables: &[CutoverTable],
-) -> Result<Option<Ownership>> {
-    let (client, name) = (ctx.client(), ctx.slot_name());
-    let row = ctx.row().await?;
-    let slot = ctx.slot().await?;
-    let mut recorded = None;
-    if schema::exists(client).await? {
-        recorded = Ownership::read(client, name).await?;
-        let oids = Vec::from_iter(tables.iter().map(|table| table.oid));
-        if let Some(other) = ownership::other_owner(client, name, &oids).await? {
-            return Err(Error::usage(format!(
-                "replication slot {other} has already taken over this outbox from its pollers"
-            )));
-        }
-    }
-    match recorded {
-        Some(ownership) if matches!(ownership.phase, Draining | Streaming) => {
-            for table in tables {
-                if let Some(column) = ownership.columns.get(&table.oid)
-                    && *column != table.column
-                {
-                    return Err(Error::usage("--column differs from the ownership column with which this cutover was started")
-                        .with_hint(format!("use {}", quote::option("--column", column.name()))));
-                }
-            }
-            let is_new = |table: &&CutoverTable| {
-                row.iter()
-                    .all(|row| row.descriptor.by_oid(table.oid).is_none())
-            };
-            if let Some(table) = tables.iter().find(is_new) {
-                return Err(Error::usage(format!(
-                    "replication slot {name} was created without table {}",
-                    table.table
-                ))
-                .with_hint(
-                    "cut that table over with its own slot, publication and configuration",
-                ));
-            }
-            Ok(Some(ownership))
-        }
-        Some(ownership) if ownership.phase == Returning && row.iter().any(was_bypassed) => {
-            Ok(Some(ownership))
-        }
-        Some(ownership) if ownership.phase == Returning || row.is_some() => {
-            Err(handback_unfinished())
-        }
-        _ if row.is_some() && slot.is_some() => Err(Error::usage(
-            "there is nothing to take over from pollers",
-        )
-        .because(format!(
-            "replication slot {name} was created by init and has streamed every new event since"
-        ))
-        .with_hint("if no pollers deliver this outbox, no cutover is needed")
-        .with_step(Step::with(
-            "if they do, stop the worker and remove its replication slot with",
-            Command::tailer("drop"),
-        ))
-        .with_hint("then run this command again")),
-        _ => Ok(None),
-    }
-}
-
-/// Returns whether the worker has halted at a row that bypassed the trigger.
-fn was_bypassed(row: &PositionRow) -> bool {
-    row.refusal.iter().any(|refusal| refusal.is_unmarked_row())
-}
-
-/// Returns whether the cutover trigger is enabled on every table and no row is known to have
-/// bypassed it.
-pub(super) async fn is_trigger_intact(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<bool> {
-    // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
-    // new cutover LSN to get past it.
-    let mut is_intact = !ctx.row().await?.iter().any(was_bypassed);
-    for table in tables {
-        is_intact = is_intact && has_cutover_trigger(ctx.client(), table.oid).await?;
-    }
-    Ok(is_intact)
-}
-
-/// Replaces the triggers that were created by an earlier release, or with other `delayed` values. No
-/// row bypasses the trigger meanwhile, so the cutover LSN stays.
-pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
-    for table in tables {
-        let why = if table.installed_delayed != table.delayed {
-            " with the values of delayed; keep a poller running for such rows"
-        } else if is_outdated(ctx.client(), table.oid).await? {
-            ", which an earlier release had created"
-        } else if table.leave_with_status().is_some() {
-            // The trigger of an earlier release would overwrite that status.
-            ", so that the rows of --leave-unpublished keep their status"
-        } else {
-            continue;
-        };
-        preflight::privileges(ctx, true).await?;
-        let sql = table.create_trigger_sql(TriggerMode::StreamOwned);
-        if ctx.dry_run {
-            out_sql!("{sql};");
-        } else {
-            alter_tables(ctx, &sql).await?;
-            outln!("updated the cutover trigger of {}{why}", table.table);
-        }
-    }
-    Ok(())
-}
 
 /// Fails while the slot holds stream-owned events that precede the rows that bypassed the trigger.
 /// The worker must publish those first; it halts at the first row that bypassed the trigger.
 pub(super) async fn require_stream_caught_up(ctx: &Context<'_>) -> Result<()> {
     let row = SlotState::find(ctx.client(), ctx.slot_name()).await?.row;
-    if was_bypassed(&row) {
+    if row.refusal.is_some_and(|it| it.is_unmarked_row()) {
         return Ok(());
     }
     if let Some(pid) = ctx.active_pid().await? {
@@ -233,12 +107,26 @@ async fn window_order(
     })
 }
 
+/// Returns the statements that hold new events during a handback. With `drain`, they also hold the pending rows
+/// that it must not publish.
+pub(super) async fn hold_sql(
+    ctx: &Context<'_>,
+    tables: &[CutoverTable],
+    drain: bool,
+) -> Result<String> {
+    let mut statements = vec![triggers_sql(tables, TriggerMode::Held)];
+    for table in tables.iter().filter(|_| drain) {
+        statements.push(hold_followers_sql(ctx, table).await?);
+    }
+    Ok(statements.join(";\n"))
+}
+
 /// Returns the statements that hold each pending row which might follow a held row of its key. The
 /// pollers then publish both, in order, after the handback. Every stream-owned event precedes the held
 /// rows; where the order is unknown, [`check_order`] has ruled out that one is left.
 ///
 /// The caller must lock the table against writers, and create the trigger first.
-pub(super) async fn hold_followers_sql(ctx: &Context<'_>, table: &CutoverTable) -> Result<String> {
+async fn hold_followers_sql(ctx: &Context<'_>, table: &CutoverTable) -> Result<String> {
     let mut reader = ctx.connect().await?;
     let transaction = reader.client.transaction().await.could_not(READ_TABLE)?;
     let stored = StoredTable::describe(&transaction, &table.config, table.oid).await?;

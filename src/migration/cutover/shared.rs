@@ -56,6 +56,16 @@ pub(crate) async fn mark_delivered(
     Ok(marked)
 }
 
+/// Returns each table whose pollers use a flag, with the condition for the delivered rows that lack
+/// a timestamp.
+pub(super) fn flagged_rows(
+    tables: &[CutoverTable],
+) -> impl Iterator<Item = (&CutoverTable, String)> {
+    tables
+        .iter()
+        .filter_map(|table| Some((table, table.only_flagged()?)))
+}
+
 /// Joins one statement for each table.
 pub(crate) fn script(
     tables: &[CutoverTable],

@@ -7,37 +7,16 @@ use postgres_protocol::escape::escape_literal;
 
 use super::drain;
 use crate::config::TableConfig;
+use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
-use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::outbox::rows::StoredTable;
 use crate::output::{note, outln};
 use crate::postgres::catalog::event::output;
 use crate::postgres::{CouldNot, Query};
-use crate::setup::{existing_rows::count_left, trigger::CutoverTable};
+use crate::setup::trigger::CutoverTable;
 use crate::state::context::Context;
 use crate::state::undelivered::not_streamed;
-
-/// Prints how many rows `--leave-unpublished` selects. Fails if its condition is invalid.
-pub(super) async fn check(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
-    for table in tables {
-        if let Some(condition) = &table.leave_unpublished {
-            let rows = count_left(
-                ctx.client(),
-                &table.config,
-                condition,
-                &table.is_undelivered(),
-            )
-            .await?;
-            note(&format!(
-                "--leave-unpublished selects {} of table {}",
-                counted(rows, "pending event"),
-                quote::text(&table.config.name())
-            ));
-        }
-    }
-    Ok(())
-}
 
 /// Returns the UPDATE statements after which neither the pollers nor the cutover wait for the rows of
 /// `--leave-unpublished`. The last one marks those as delivered that a poller could still select.

@@ -8,8 +8,8 @@ use postgres_types::Type;
 use super::{Subject, Survey};
 use crate::config::draft::Draft;
 use crate::core::{convert::Column, record::Partitioner};
-use crate::predecessor::marking::{FlagMark, PollerKind};
-use crate::predecessor::sample::{ComparedRecord, Extent, SampledRow};
+use crate::predecessor::comparison::marking::{FlagMark, PollerKind};
+use crate::predecessor::sampling::sample::{ComparedRecord, Extent, SampledRow};
 
 const ROWS: usize = 60;
 /// The poller has published the rows before this one.
