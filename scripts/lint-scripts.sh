@@ -19,7 +19,7 @@ lint() { # package=version, its options as one word, scripts...
 }
 
 files=$(git -c core.quotePath=false ls-files --cached --others --exclude-standard | grep -vxFf scripts/unlinted.txt)
-shell=() python=() typed=()
+shell=() python=() typed=() django=() sqlalchemy=()
 while IFS= read -r file; do
     [ -f "$file" ] || continue # deleted, but not yet committed
     line=
@@ -28,11 +28,23 @@ while IFS= read -r file; do
         shell+=("$file")
     elif [[ $file == *.py || $line == '#!'*python* ]]; then
         python+=("$file")
-        if [[ $file != tests/* ]]; then typed+=("$file"); fi
+        case $file in
+            tests/*) ;;
+            examples/django/*) django+=("$file") ;;
+            examples/sqlalchemy/*) sqlalchemy+=("$file") ;;
+            *) typed+=("$file") ;;
+        esac
     fi
 done <<<"$files"
 
 lint shellcheck=0.11.0 "--norc --external-sources" "${shell[@]}"
 lint ruff=0.16.9 "check --isolated --no-cache --target-version=py315" "${python[@]}"
-lint mypy=2.3.0 "--strict --python-version=3.15 --scripts-are-modules --cache-dir=/dev/null" "${typed[@]}"
+mypy="--strict --python-version=3.15 --scripts-are-modules --cache-dir=/dev/null"
+lint mypy=2.3.0 "$mypy" "${typed[@]}"
+# Each example is a program of its own, and mypy needs the types of its ORM.
+if ((${#django[@]} + ${#sqlalchemy[@]} > 0)); then
+    PATH=$(dirname "$(scripts/install/orms.sh python)"):$PATH
+    lint mypy=2.3.0 "$mypy --python-executable=python" "${django[@]}"
+    lint mypy=2.3.0 "$mypy --python-executable=python" "${sqlalchemy[@]}"
+fi
 exit "$status"

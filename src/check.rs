@@ -14,6 +14,7 @@ mod order;
 mod owners;
 pub(crate) mod pass_cost;
 pub(crate) mod publication;
+pub(crate) mod schema_only;
 pub(crate) mod schemas;
 mod security;
 mod sender;
@@ -76,6 +77,9 @@ pub struct CheckArgs {
     /// Validate only the configuration, without any connection, and print the effective settings
     #[arg(long, conflicts_with_all = ["purpose", "column", "flag", "pending", "delivered", "old_transaction"])]
     pub offline: bool,
+    /// Check only the tables and the publication, as after a migration in CI; needs no replication slot and no Kafka
+    #[arg(long, conflicts_with_all = ["offline", "purpose", "column", "flag", "pending", "delivered", "old_transaction"])]
+    pub schema_only: bool,
     /// Do not let warnings with this name affect the exit code; can be repeated
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub accept: Vec<String>,

@@ -40,6 +40,8 @@ pub(crate) enum Cause {
     TransactionPostponed,
     /// Only the table with this name cannot be added.
     FaultyTable(String),
+    /// A table lacks a configured column.
+    MissingColumn,
     /// The topic with this name does not exist.
     MissingTopic(String),
     /// A scan has stopped at its limit of rows.
@@ -85,6 +87,9 @@ impl ErrorKind {
 }
 
 pub(crate) const OUTAGE_RUNBOOK: &str = "docs/operations.md#an-outage";
+pub(crate) const COLUMN_RUNBOOK: &str = "docs/orms.md#renaming-a-column";
+
+pub(crate) const LIST_BOTH_NAMES: &str = "if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker";
 
 /// The reasons for a refusal, as logs and the position row name them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
@@ -428,13 +433,13 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
             .with_steps(after_rename("if it was renamed, "))
             .with_detail(json!({ UNMARKED: true })),
         RelayError::Columns { .. } => Error::refusal(Refusal::Columns, problem)
-            .with_hint("if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker")
+            .with_hint(LIST_BOTH_NAMES)
             .with_step(Step::with("or revert the change to the table and run", recover)),
         RelayError::Renamed { at, .. } => Error::refusal(Refusal::Publication, problem)
             .because("these rows were not published")
-            .with_hint("if the table was renamed, set its new name in [[outbox]] and restart the worker")
+            .with_hint("if the table was only renamed, set its new name in [[outbox]] and restart the worker, which needs no other step")
             .with_hint("if another table now has its name, add that table to the publication")
-            .with_step(Step::with("then run", recover))
+            .with_step(Step::with("in that case, or if it has its name back, run", recover))
             .with_detail(json!({ RENAMED_AT: at.to_string() })),
         RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
         RelayError::Unmet(_) => Error::refusal(Refusal::Identity, with_wrong_server_hint(problem))

@@ -162,7 +162,7 @@ CREATE TABLE outbox_tailer.skip (
     -- The audit record has the reason, and dates the skip.
     id              bigint PRIMARY KEY REFERENCES outbox_tailer.audit,
     slot            text NOT NULL,
-    -- The table's name at that time, or `prefix:` and the prefix of a logical decoding message.
+    -- The table's name, or `prefix:` and the prefix of a logical decoding message.
     table_name      text NOT NULL,
     event_id        text NOT NULL,
     key             text,

@@ -146,6 +146,7 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
         let needed = "nothing, if one column is replacing the other";
         server.findings.explain(Note::ColumnList, &note, needed);
     }
+    let applies_updates = server.config.postgres.updates != Some(false);
     let are_valid = check_columns(client, &server.config.tables).await.is_ok();
     for (table, oid) in server.tables(now) {
         if !are_valid && let Err(e) = check_columns(client, std::slice::from_ref(table)).await {
@@ -173,15 +174,22 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
             .rows::<String>("read the columns of the outbox table", sql, &[&oid, &names])
             .await?
         {
-            server.report(
-                Warning::NullableColumn,
-                format!("column {column} of table {} is nullable: an event with NULL in it halts the worker", table.name()),
-                "an id and a key in every row",
-                Step::sql(&format!(
+            let fix = match applies_updates {
+                // NOT NULL would fail the transactions of such an application.
+                true => Step::new(
+                    "let every transaction set it before its commit, or set on_poison in [[outbox]]; keep it nullable if an UPDATE sets it after the INSERT, as Hibernate can",
+                ),
+                false => Step::sql(&format!(
                     "ALTER TABLE {} ALTER COLUMN {} SET NOT NULL; -- locks the table while it is scanned",
                     quote::sql(&qualified(table)),
                     quoted_identifier(&column)
                 )),
+            };
+            server.report(
+                Warning::NullableColumn,
+                format!("column {column} of table {} is nullable: an event with NULL in it halts the worker", table.name()),
+                "an id and a key in every row",
+                fix,
             );
         }
     }

@@ -10,7 +10,8 @@ use crate::core::convert::{Decimals, Precision};
 use crate::core::outbox_config::Outbox;
 use crate::core::outbox_event::{BindError, ColumnName};
 use crate::core::{Diagnostic, RelayError};
-use crate::error::{Error, Result, from_relay_error};
+use crate::core::{Step, quote::Command};
+use crate::error::{Error, LIST_BOTH_NAMES, Refusal, Result, from_relay_error};
 
 /// The topic of the default preset.
 pub(super) const DEFAULT_TOPIC: &str = "outbox.event.order";
@@ -99,22 +100,34 @@ impl Deref for TableConfig {
     }
 }
 
-/// Converts a [`RelayError`] to an [`Error`], with the preset hint if a row in the WAL lacks a column.
+/// Converts a [`RelayError`] to an [`Error`]. If a row in the WAL lacks a column, the advice depends on that
+/// column's use.
 pub(crate) fn stream_error(tables: &[TableConfig], error: RelayError) -> Error {
-    if let RelayError::Columns {
+    let RelayError::Columns {
         table: name,
+        at,
+        checked_at,
         source: BindError::NoColumn(column),
-        ..
     } = &error
-        && let Some(table) = tables.iter().find(|table| table.name() == *name)
-    {
-        let (column, error) = (column.clone(), from_relay_error(error));
-        return Error::new(
-            error.kind,
-            table.with_preset_hint(&column, error.diagnostic()),
-        );
+    else {
+        return from_relay_error(error);
+    };
+    let Some(table) = tables.iter().find(|table| table.name() == *name) else {
+        return from_relay_error(error);
+    };
+    let column = column.clone();
+    // The table has the column now, so these rows might simply be older than it.
+    if at < checked_at && table.can_omit(&column) {
+        return Error::refusal(Refusal::Columns, table.with_preset_hint(&column, error.to_string()))
+            .with_hint(LIST_BOTH_NAMES)
+            .with_hint(r#"if it was added after these rows, set missing_columns = "ignore" in [[outbox]] and restart the worker, which publishes them without that column's header"#)
+            .with_step(Step::with("or, to publish the rows as the table has them now, run", Command::tailer("recover")));
     }
-    from_relay_error(error)
+    let error = from_relay_error(error);
+    Error::new(
+        error.kind,
+        table.with_preset_hint(&column, error.diagnostic()),
+    )
 }
 
 /// Splits `schema.table` into its parts; the schema defaults to `public`. A part that contains a

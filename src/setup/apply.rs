@@ -11,6 +11,7 @@ use crate::error::{Error, Result};
 use crate::output::outln;
 use crate::state::audit::{self, InitDoneDetail};
 use crate::state::context::Context;
+use crate::state::slot::renames;
 use crate::state::undelivered::not_streamed::published_rows;
 
 /// Returns the epoch for a new position row.
@@ -44,6 +45,11 @@ pub(super) async fn run(
                 outln!(
                     "note: publication {publication} might have been created or altered after the position of replication slot {name}; rows committed in between will not be streamed"
                 );
+            }
+        }
+        Action::RenameTables => {
+            for rename in renames::accept(ctx.config).await? {
+                outln!("recorded that {rename}");
             }
         }
         Action::RemoveSources => {

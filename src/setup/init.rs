@@ -13,7 +13,7 @@ use crate::postgres::catalog::{descriptor::check_table_kinds, row_filters, slot:
 use crate::signals::interruptible;
 use crate::state::context::Context;
 use crate::state::slot::updates::Intent;
-use crate::state::slot::{position, twins};
+use crate::state::slot::{position, renames, twins};
 use crate::state::{audit, schema};
 
 /// Reads the existing setup, and returns what to do with it. Fails if one of those steps would fail.
@@ -33,7 +33,11 @@ async fn gather(ctx: &Context<'_>) -> Result<Facts> {
     let now = ctx.describe().await?;
     check_table_kinds(&now)?;
     preconditions::refuse_other_stream(ctx).await?;
-    let row = ctx.row().await?;
+    let (mut row, mut renames) = (ctx.row().await?, Vec::new());
+    if let Some(row) = &mut row {
+        renames = renames::find(client, config, &row.descriptor, &now).await?;
+        renames.iter().for_each(|it| row.descriptor.rename(it));
+    }
     if schema::exists(client).await? {
         position::check_unshared(client, name, &config.prefix_ids()).await?;
     }
@@ -43,6 +47,7 @@ async fn gather(ctx: &Context<'_>) -> Result<Facts> {
         slot: ctx.slot().await?,
         was_completed: row.is_some() && audit::was_completed(client, name).await?,
         row,
+        renames,
         now,
     })
 }

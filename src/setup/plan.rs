@@ -10,7 +10,7 @@ use crate::config::accept::Acceptable;
 use crate::config::{Config, TableConfig};
 use crate::core::{Step, quote::Command, start_check::Slot};
 use crate::error::{Error, Result};
-use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::descriptor::{Descriptor, Rename};
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::PositionRow;
 
@@ -18,7 +18,9 @@ use crate::state::slot::position::PositionRow;
 pub(super) struct Facts {
     pub database: String,
     pub slot: Option<Slot>,
+    /// Its tables have their new names already.
     pub row: Option<PositionRow>,
+    pub renames: Vec<Rename>,
     /// Whether the setup that wrote the position row has finished.
     pub was_completed: bool,
     /// The present definition of the publication and the configured tables.
@@ -69,6 +71,8 @@ pub(super) enum Action {
     CreateStream,
     /// Creates the position row of a slot that exists.
     AdoptSlot,
+    /// Records the new names of renamed tables.
+    RenameTables,
     RemoveSources,
     AddTables,
     /// Turns the publication's updates on or off, if that is called for.
@@ -104,6 +108,9 @@ impl Plan {
                 keep_stream(&changes, facts.was_completed)
             }
         };
+        if !facts.renames.is_empty() {
+            actions.insert(0, Action::RenameTables);
+        }
         actions.push(Action::RecordTopics);
         let mut new_tables = config.tables.clone();
         new_tables.retain(|table| match row {

@@ -30,6 +30,11 @@ pub(super) async fn print(
         Action::ForgetUnfinished => fresh::forget_unfinished(ctx).await?,
         Action::CreateStream => fresh::print(ctx, args).await?,
         Action::AdoptSlot => position::print_adoption(ctx, plan.slot()?).await?,
+        Action::RenameTables => {
+            for rename in &plan.facts.renames {
+                outln!("-- record that {rename}");
+            }
+        }
         Action::RemoveSources => {
             for source in &plan.changes.removed {
                 sources::Removal::read(ctx, &plan.row()?.descriptor, source)

@@ -8,6 +8,7 @@ pub(crate) mod mappings;
 pub(crate) mod position;
 pub(crate) mod recovery;
 pub(crate) mod refusal;
+pub(crate) mod renames;
 pub(crate) mod session_start;
 pub(crate) mod snapshot;
 pub(crate) mod split;

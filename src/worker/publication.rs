@@ -21,7 +21,7 @@ use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recrea
 use crate::postgres::catalog::slot::with_slot_copy;
 use crate::postgres::{Query, apply, from_row};
 use crate::state::slot::diagnosis::{self, StartProblem};
-use crate::state::slot::{position, updates};
+use crate::state::slot::{position, renames, updates};
 use crate::state::tables;
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
@@ -38,6 +38,19 @@ pub(super) async fn check(
     if tables::has_changed(client, config).await? {
         return Err(Error::transient(
             "an outbox table was added or dropped while this worker was starting",
+        ));
+    }
+    if !renames::find(client, config, &accepted, &now)
+        .await?
+        .is_empty()
+    {
+        for rename in renames::accept(config).await? {
+            tracing::info!("{rename}; the stream continues under the new name");
+        }
+        // The last session can have ended at the rename. The next start finds any other change again.
+        carry.startup.changed = None;
+        return Err(Error::transient(
+            "an outbox table has a new name, so the worker starts again",
         ));
     }
     for problem in diagnosis::publication(config, row, &now) {

@@ -463,6 +463,25 @@ fn no_event_is_published_after_a_failed_one() {
 }
 
 #[test]
+fn a_row_is_published_under_the_former_name_of_its_own_table_only() {
+    for (oid, is_published) in [(OUTBOX_OID, true), (OTHER_OID, false)] {
+        let options = RouterOptions {
+            former_names: [(oid, "public.outbox_old".to_owned())].into(),
+            ..RouterOptions::default()
+        };
+        let mut relay = Relay::with_options(sources("t"), options);
+        let former = wire::relation(OUTBOX_OID, "outbox_old", &["id", "key", "payload"]);
+        feed(&mut relay, &[wire::begin(50), former]).unwrap();
+        let row = wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None]);
+        let outcome = relay.read(&row, NOW);
+        assert_eq!(
+            matches!(outcome, Ok(Some(Outcome::Publish { .. }))),
+            is_published
+        );
+    }
+}
+
+#[test]
 fn columns_are_matched_by_name_and_a_renamed_or_replaced_table_is_an_error() {
     let mut relay = relay();
     let reordered = wire::relation(OUTBOX_OID, "outbox", &["payload", "key", "id"]);

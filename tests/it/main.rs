@@ -90,6 +90,7 @@ mod manual;
 mod migration;
 mod monitoring;
 mod oracles;
+mod orms;
 mod outbox;
 mod prune;
 mod recovery;

@@ -114,6 +114,7 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                     stage.write(&file, &text.replace("[kafka]\n", kafka));
                 }
                 PagePart::Toml(_, text) => assert_config_loads(&text),
+                PagePart::Python(_) => {}
                 PagePart::Yaml(text) => {
                     serde_saphyr::from_str::<serde_json::Value>(&text).unwrap();
                 }

@@ -7,6 +7,8 @@ pub mod hazards;
 pub mod init;
 pub mod inputs;
 mod offline;
+mod plans;
+mod schema_changes;
 pub mod settings;
 pub mod standbys;
 mod upgrade;

@@ -30,6 +30,16 @@ const UNREACHABLE: [Fault; 3] = [
 /// Runs all checks, prints the findings, and returns the exit code for the most severe one.
 pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     validate_accepted(args)?;
+    if args.schema_only {
+        let subject = "the outbox tables and the publication; no slot and no topic was checked";
+        return report(
+            check::schema_only::run(config).await,
+            &[],
+            None,
+            subject,
+            args,
+        );
+    }
     let subject = format!(
         "replication slot {}, its publication, tables and topics",
         config.postgres.slot

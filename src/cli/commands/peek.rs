@@ -32,6 +32,7 @@ use crate::kafka::{self, ClusterMetadata, TopicDescription};
 use crate::outbox::records::unlimited_topic;
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
 use crate::output::{Report, print, visible};
+use crate::postgres::Query;
 use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::postgres::replication::{Protocol, ReplicationStream, StreamMessage};
 use crate::postgres::{catalog::slot::read_slot, encoding::Utf8Converter};
@@ -40,6 +41,7 @@ use crate::state::rows::ownership::Ownership;
 use crate::state::slot::consistent_point::{self, print_warning};
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::renames;
 use crate::state::slot::snapshot::StateSnapshot;
 use crate::state::slot::updates;
 use crate::state::undelivered::{quarantine, skips};
@@ -96,6 +98,11 @@ async fn show_records(
 ) -> Result<()> {
     let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
     let has_kafka = kafka.is_ok();
+    let (what, sql) = (
+        "read the current WAL position",
+        "SELECT pg_current_wal_insert_lsn()",
+    );
+    let catalogs_checked_at = client.one(what, sql, &[]).await?;
     let mut sources = bind(ctx, row, kafka).await?;
     add_unstored(&mut sources, config);
     if let Some(ownership) = Ownership::read(client, slot).await? {
@@ -106,6 +113,8 @@ async fn show_records(
         skips: skips::read(client, slot).await?,
         check_text: encoding.is_some(),
         apply_on_poison: true,
+        former_names: renames::former_names(client, slot).await?,
+        catalogs_checked_at,
     };
     let mut relay = Relay::with_options(sources, options);
     relay.set_quarantine(quarantine::read(client, slot, config.worker.quarantine_limit).await?);

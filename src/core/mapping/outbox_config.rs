@@ -283,6 +283,16 @@ impl Outbox {
             .chain(containers.map(|column| (column, false)))
     }
 
+    /// Returns whether `missing_columns = "ignore"` would let a row lack this column.
+    pub fn can_omit(&self, column: &ColumnName) -> bool {
+        let ignoring = Outbox {
+            leaves_out_missing: true,
+            ..self.clone()
+        };
+        let mut uses = ignoring.columns().filter(|(used, _)| used == column);
+        uses.all(|(_, is_optional)| is_optional)
+    }
+
     /// Returns the columns and members that make up a record, starting with id, key and payload,
     /// each with whether it is optional.
     pub(crate) fn named_columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {

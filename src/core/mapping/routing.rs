@@ -20,7 +20,7 @@ use crate::core::mapping::row::{Event, RowFormat};
 use crate::core::mapping::topics::{TopicCache, TopicIndex, Topics};
 pub use crate::core::mapping::unpublishable::UnpublishableEvent;
 use crate::core::text::quote;
-use crate::core::wal::event_position::EventPosition;
+use crate::core::wal::event_position::{EventPosition, Lsn};
 use crate::core::wal::pgoutput::{Relation, texts};
 
 /// The router's decision on how to handle an event.
@@ -79,7 +79,6 @@ impl<'a> Routed<'a> {
 }
 
 /// The router's settings for skipped events, UTF-8 validation and `on_poison`.
-#[derive(Default)]
 pub struct RouterOptions {
     /// The events that an operator has skipped, each with its id.
     pub skips: BTreeSet<(EventPosition, String)>,
@@ -88,6 +87,23 @@ pub struct RouterOptions {
     /// Whether to apply each table's `on_poison`. If `false`, an event that cannot be published is
     /// always [`RoutingDecision::Unpublishable`].
     pub apply_on_poison: bool,
+    /// The OID and the qualified name of each table before a rename that was accepted. A row that was written
+    /// under any other name might be no event.
+    pub former_names: BTreeSet<(u32, String)>,
+    /// The catalogs showed the configured columns after every transaction below this LSN had committed.
+    pub catalogs_checked_at: Lsn,
+}
+
+impl Default for RouterOptions {
+    fn default() -> Self {
+        RouterOptions {
+            skips: BTreeSet::new(),
+            check_text: false,
+            apply_on_poison: false,
+            former_names: BTreeSet::new(),
+            catalogs_checked_at: Lsn::from(0),
+        }
+    }
 }
 
 /// Buffers and caches that routing reuses. Their contents never affect a decision.
@@ -125,7 +141,7 @@ pub struct Router {
     pub row_bytes_max: usize,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: BTreeMap<String, String>,
-    options: RouterOptions,
+    pub(in crate::core) options: RouterOptions,
 }
 
 impl Router {

@@ -11,7 +11,7 @@ use crate::config::TableConfig;
 use crate::core::convert::{Column, Format, Precision};
 use crate::core::outbox_config::{Header, Time};
 use crate::core::{Diagnostic, outbox_event::ColumnName, quote};
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 use crate::postgres::Query;
 
 const TIMESTAMP_TYPES: [&str; 6] = [
@@ -66,7 +66,7 @@ pub(crate) async fn check_columns(client: &impl Query, tables: &[TableConfig]) -
                     problem =
                         problem.with_hint(format!("correct the column name in {}", table.section));
                 }
-                return Err(Error::usage(problem));
+                return Err(Error::usage(problem).with_cause(Cause::MissingColumn));
             }
         }
         // With an unsuitable type, every record would silently get its commit time instead.

@@ -23,7 +23,7 @@ mod difference;
 mod validation;
 
 pub use difference::DescriptorDiff;
-pub(crate) use difference::is_recreated;
+pub(crate) use difference::{Rename, is_recreated};
 pub(crate) use validation::{Defect, PublicationProblem, check_table_kinds};
 
 /// A snapshot of the catalog entries of the publication and the outbox tables. The position row

@@ -279,6 +279,7 @@ pub(crate) async fn failing_tables(
         Diagnostic::new(format!(
             "the application's {statements} statements fail on table {table}: {cause}, and publication {publication} publishes {changes}"
         ))
+        .with_detail("that includes INSERT ... ON CONFLICT DO UPDATE, and the changes that a foreign key cascades")
         .with_step(fix)
         .with_steps(turn_off)
     };

@@ -7,7 +7,7 @@ use super::Action::*;
 use super::{Check, Facts, Plan};
 use crate::config::{Config, Overrides, parse};
 use crate::core::{Lsn, start_check::Slot};
-use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::descriptor::{Descriptor, PublicationMember};
 use crate::setup::options::InitOptions;
 use crate::state::slot::position::PositionRow;
 
@@ -84,6 +84,7 @@ fn stream(recorded: &[&str], tables: &[&str]) -> Facts {
         database: "shop".into(),
         slot: Some(slot),
         row: Some(row),
+        renames: Vec::new(),
         was_completed: true,
         now: descriptor(tables),
     }
@@ -260,13 +261,54 @@ fn no_option_uses_a_slot_of_another_kind() {
 
 #[test]
 fn an_existing_publication_that_would_leave_rows_out_is_not_altered() {
-    let without_inserts = |it: &mut Facts| {
-        (it.slot, it.row) = (None, None);
-        it.now.publication.as_mut().unwrap().insert = false;
+    fn member(now: &mut Descriptor) -> &mut Option<PublicationMember> {
+        &mut now
+            .tables
+            .get_mut("public.a")
+            .unwrap()
+            .as_mut()
+            .unwrap()
+            .member
+    }
+    let refusal = |change: fn(&mut Descriptor)| {
+        let mut facts = stream(&["a"], &["a"]);
+        (facts.slot, facts.row) = (None, None);
+        change(&mut facts.now);
+        let line = plan_for(&config(&["a"], ""), facts, "").err().unwrap();
+        let last =
+            "; then run this command again, which does not alter an existing publication itself";
+        line.strip_suffix(last).unwrap().to_owned()
     };
+    let add_again = r#"to fix it, run `ALTER PUBLICATION "p" DROP TABLE public.a; ALTER PUBLICATION "p" ADD TABLE public.a;`"#;
     assert_eq!(
-        refusal("", without_inserts),
-        r#"publication p does not publish inserts (it publishes update); to fix it, run `ALTER PUBLICATION "p" SET (publish = 'insert, update');`; then run this command again, which does not alter an existing publication itself"#
+        refusal(|it| it.publication.as_mut().unwrap().insert = false),
+        r#"publication p does not publish inserts (it publishes update); to fix it, run `ALTER PUBLICATION "p" SET (publish = 'insert, update');`"#
+    );
+    assert_eq!(
+        refusal(|it| *member(it) = None),
+        r#"table public.a is not in publication p; to fix it, run `ALTER PUBLICATION "p" ADD TABLE public.a;`"#
+    );
+    assert_eq!(
+        refusal(|it| member(it).as_mut().unwrap().filter = Some("x".into())),
+        format!(
+            "publication p has a row filter on table public.a, so other rows would never be published (set postgres.row_filter if other slots publish them); {add_again}"
+        )
+    );
+    assert_eq!(
+        refusal(|it| member(it).as_mut().unwrap().columns = Some("1".into())),
+        format!(
+            "publication p has a column list on table public.a, so a required column might not be replicated; {add_again}"
+        )
+    );
+}
+
+#[test]
+fn a_dropped_publication_is_not_created_again() {
+    let refusal = refusal("", |it| it.now.publication = None);
+    assert!(
+        refusal.starts_with("publication p no longer exists")
+            && refusal.ends_with("run `outbox-tailer recover`"),
+        "{refusal}"
     );
 }
 

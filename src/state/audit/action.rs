@@ -18,6 +18,7 @@ pub(crate) enum AuditAction {
     StartOver,
     AddTable,
     RemoveTable,
+    RenameTable,
     AddPrefix,
     RemovePrefix,
     AcceptKafka,
@@ -63,10 +64,10 @@ impl AuditAction {
     pub(in crate::state) fn resets_position(self) -> bool {
         match self {
             StartOver | Recover | AcceptGap | Drop | Handback | Handover => true,
-            Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
-            | Cutover | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
+            Init | InitDone | AddTable | RemoveTable | RenameTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | AdoptSlot | Cutover | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal
+            | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -74,11 +75,11 @@ impl AuditAction {
     pub(in crate::state) fn is_recovery_progress(self) -> bool {
         match self {
             Fork | RecoverStart => true,
-            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
-            | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover
-            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | PublishExisting => false,
+            Init | InitDone | StartOver | AddTable | RemoveTable | RenameTable | AddPrefix
+            | RemovePrefix | AcceptKafka | Partitioner | Sender | Destinations
+            | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
+            | AcceptGap | Recover | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified
+            | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -86,11 +87,11 @@ impl AuditAction {
     pub(in crate::state) fn is_setup_stage(self) -> bool {
         match self {
             Init | InitDone | AdoptSlot | Cutover => true,
-            StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | CutoverForGood
-            | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | PublishExisting => false,
+            StartOver | AddTable | RemoveTable | RenameTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
+            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | Backfill | PublishExisting => false,
         }
     }
 
@@ -98,11 +99,11 @@ impl AuditAction {
     pub(in crate::state) fn decides_origin(self) -> bool {
         match self {
             Init | Adopt | AdoptSlot | Drop => true,
-            InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Cutover
-            | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
-            | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | PublishExisting => false,
+            InitDone | StartOver | AddTable | RemoveTable | RenameTable | AddPrefix
+            | RemovePrefix | AcceptKafka | Partitioner | Sender | Destinations
+            | AcceptLostTopic | Cutover | CutoverForGood | Handback | Skip | AcceptGap
+            | Recover | RecoverStart | Fork | Seal | Unseal | Handover | Prune
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -110,11 +111,11 @@ impl AuditAction {
     pub(in crate::state) fn ends_cutover_after_id(self) -> bool {
         match self {
             Drop | Init => true,
-            InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
-            | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover
-            | RecoverStart | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified
-            | ReleaseNotStreamed | Backfill | PublishExisting => false,
+            InitDone | StartOver | AddTable | RemoveTable | RenameTable | AddPrefix
+            | RemovePrefix | AcceptKafka | Partitioner | Sender | Destinations
+            | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
+            | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover | Prune
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -123,9 +124,9 @@ impl AuditAction {
         match self {
             Seal | Unseal | Handover | Init | AdoptSlot | StartOver | Recover | AcceptGap
             | Drop => true,
-            InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | Cutover
-            | CutoverForGood | Handback | Skip | RecoverStart | Fork | Prune
+            InitDone | AddTable | RemoveTable | RenameTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | Cutover | CutoverForGood | Handback | Skip | RecoverStart | Fork | Prune
             | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
@@ -134,11 +135,11 @@ impl AuditAction {
     pub(in crate::state) fn is_takeover(self) -> bool {
         match self {
             AdoptSlot | Cutover => true,
-            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
-            | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
-            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | PublishExisting => false,
+            Init | InitDone | StartOver | AddTable | RemoveTable | RenameTable | AddPrefix
+            | RemovePrefix | AcceptKafka | Partitioner | Sender | Destinations
+            | AcceptLostTopic | Adopt | CutoverForGood | Handback | Skip | AcceptGap | Recover
+            | RecoverStart | Fork | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified
+            | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -147,9 +148,9 @@ impl AuditAction {
         match self {
             Init | InitDone | Recover | RecoverStart | Fork | Prune | Partitioner | Sender
             | Destinations => true,
-            StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
-            | AcceptGap | Seal | Unseal | Handover | Drop | ReleaseUnverified
+            StartOver | AddTable | RemoveTable | RenameTable | AddPrefix | RemovePrefix
+            | AcceptKafka | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood
+            | Handback | Skip | AcceptGap | Seal | Unseal | Handover | Drop | ReleaseUnverified
             | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
@@ -158,11 +159,11 @@ impl AuditAction {
     pub(in crate::state) fn begins_stream(self) -> bool {
         match self {
             Init | AdoptSlot | Recover | Handover => true,
-            InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
-            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork
-            | Seal | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | PublishExisting => false,
+            InitDone | StartOver | AddTable | RemoveTable | RenameTable | AddPrefix
+            | RemovePrefix | AcceptKafka | Partitioner | Sender | Destinations
+            | AcceptLostTopic | Adopt | Cutover | CutoverForGood | Handback | Skip | AcceptGap
+            | RecoverStart | Fork | Seal | Unseal | Drop | Prune | ReleaseUnverified
+            | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -170,10 +171,10 @@ impl AuditAction {
     pub(in crate::state) fn decides_start_over(self) -> bool {
         match self {
             StartOver | Recover | Fork => true,
-            Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
-            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Seal
-            | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
+            Init | InitDone | AddTable | RemoveTable | RenameTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart
+            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
             | Backfill | PublishExisting => false,
         }
     }
@@ -182,11 +183,11 @@ impl AuditAction {
     pub(in crate::state) fn removes_source(self) -> bool {
         match self {
             RemoveTable | RemovePrefix => true,
-            Init | InitDone | StartOver | AddTable | AddPrefix | AcceptKafka | Partitioner
-            | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
-            | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
-            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | PublishExisting => false,
+            Init | InitDone | StartOver | AddTable | RenameTable | AddPrefix | AcceptKafka
+            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
+            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart
+            | Fork | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified
+            | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -194,8 +195,8 @@ impl AuditAction {
     pub(in crate::state) fn can_end_loss(self) -> bool {
         match self {
             AcceptLostTopic | AcceptKafka | Drop | Handback => true,
-            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | Partitioner | Sender | Destinations | Adopt | AdoptSlot | Cutover
+            Init | InitDone | StartOver | AddTable | RemoveTable | RenameTable | AddPrefix
+            | RemovePrefix | Partitioner | Sender | Destinations | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
             | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
             | PublishExisting => false,
@@ -206,11 +207,11 @@ impl AuditAction {
     pub(in crate::state) fn ends_stream(self) -> bool {
         match self {
             Drop | Handback => true,
-            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
-            | AdoptSlot | Cutover | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart
-            | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | PublishExisting => false,
+            Init | InitDone | StartOver | AddTable | RemoveTable | RenameTable | AddPrefix
+            | RemovePrefix | AcceptKafka | Partitioner | Sender | Destinations
+            | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Skip | AcceptGap
+            | Recover | RecoverStart | Fork | Seal | Unseal | Handover | Prune
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | PublishExisting => false,
         }
     }
 
@@ -218,11 +219,11 @@ impl AuditAction {
     pub(in crate::state) fn can_leave_gap(self) -> bool {
         match self {
             AcceptGap | Recover | Seal | StartOver => true,
-            Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
-            | Cutover | CutoverForGood | Handback | Skip | RecoverStart | Fork | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | PublishExisting => false,
+            Init | InitDone | AddTable | RemoveTable | RenameTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | RecoverStart | Fork
+            | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | Backfill | PublishExisting => false,
         }
     }
 }

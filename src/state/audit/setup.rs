@@ -63,6 +63,15 @@ pub(crate) struct RemoveTableDetail {
 }
 
 #[apply(detail_of)]
+/// Written by a worker or `init` when it accepts a table's new name. The slot can still have rows with the old one.
+#[action(RenameTable)]
+pub(crate) struct RenameTableDetail {
+    pub oid: u32,
+    pub old: String,
+    pub new: String,
+}
+
+#[apply(detail_of)]
 /// Written by `init` when it adds a prefix of logical decoding messages.
 #[action(AddPrefix)]
 pub(crate) struct AddPrefixDetail {

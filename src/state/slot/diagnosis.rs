@@ -483,8 +483,8 @@ pub(crate) fn publication(
             "table {table} is configured in [[outbox]] but does not exist"
         )));
     }
-    match accepted.renamed(now) {
-        Some(what) => problems.push(StartProblem::publication_changed(what)),
+    match accepted.renames(now).first() {
+        Some(rename) => problems.push(StartProblem::publication_changed(rename.to_string())),
         None => problems.extend(
             accepted
                 .table_mismatch(now)

@@ -5,11 +5,12 @@ use tokio_postgres::Client;
 use super::diagnosis::{self, StartProblem};
 use super::position::{self, PositionRow};
 use super::refusal;
+use super::renames;
 use crate::config::{Config, PostgresConfig, WitnessConfig};
 use crate::core::start_check::{Checkpoint, Server, Slot, Start, StartError, System};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
-use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::descriptor::{Descriptor, Rename};
 use crate::postgres::catalog::slot::{database, read_slot};
 use crate::postgres::{Query, SqlSession, replication::ReplicationSession};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
@@ -40,6 +41,8 @@ pub(crate) struct StateSnapshot<'a> {
     pub witness_error: Option<Error>,
     /// The configuration, and the publication and tables that it names.
     pub catalog: Option<(&'a Config, Descriptor)>,
+    /// The renames of tables that the next worker will accept.
+    renames: Vec<Rename>,
     /// The cutover phase. It is read only with a configuration, or if there is no position row.
     pub phase: Option<OwnershipPhase>,
     /// The message that pollers deliver the outbox, if they do and neither the slot nor the
@@ -133,7 +136,12 @@ impl<'a> StateSnapshot<'a> {
             Some(config) => Some((config, position::describe(client, config).await?)),
             None => None,
         };
+        let mut renames = Vec::new();
+        if let (Some(row), Some((config, now))) = (&row, &catalog) {
+            renames = renames::find(client, config, &row.descriptor, now).await?;
+        }
         Ok(Self {
+            renames,
             slot_name,
             slot,
             row,
@@ -179,7 +187,9 @@ impl<'a> StateSnapshot<'a> {
         let has_checked_wal = record.iter().any(|record| record.is(Refusal::Publication));
         let lacks_updates = record.iter().any(|record| record.lacks_updates());
         if let Some((config, now)) = &self.catalog {
-            for problem in diagnosis::publication(config, row, now) {
+            let mut row = row.clone();
+            self.renames.iter().for_each(|it| row.descriptor.rename(it));
+            for problem in diagnosis::publication(config, &row, now) {
                 problems.push(match problem {
                     StartProblem::PublicationAltered(what) if lacks_updates => {
                         match config.postgres.updates {

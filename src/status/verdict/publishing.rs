@@ -5,7 +5,7 @@ use super::failure::Failure;
 use super::headline::{Headline, StatusLevel::Waiting};
 use super::lag;
 use crate::core::Step;
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{COLUMN_RUNBOOK, ErrorKind, Refusal};
 use crate::state::rows::ownership::OwnershipPhase::Returned;
 use crate::status::facts::Facts;
 use crate::worker_status::{WorkerState, WorkerStatus};
@@ -84,6 +84,12 @@ pub(super) fn judge(facts: &Facts<'_>) -> Result<Headline, Box<Failure>> {
             let line = "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed";
             return Ok(Headline::fine(line.to_owned()));
         }
+        (Ok(_), _) if let Some(worker) = worker_without_column(facts) => {
+            let mut failure = Failure::configuration(worker.diagnostic.clone());
+            failure.effect = format!("events wait in the replication slot{lost}");
+            failure.runbook = Some(COLUMN_RUNBOOK);
+            return Err(failure);
+        }
         (Ok(server), _) => match facts.blocked_reason(server) {
             Some(obstacle) => obstacle,
             None => return Ok(lag::judge(facts, server, &lost)),
@@ -94,4 +100,10 @@ pub(super) fn judge(facts: &Facts<'_>) -> Result<Headline, Box<Failure>> {
         failure.runbook = Some(advice::LOST_TOPIC);
     }
     Err(failure)
+}
+
+/// Returns the worker's status if it waits for a configured column. That is no outage.
+fn worker_without_column<'a>(facts: &'a Facts<'_>) -> Option<&'a WorkerStatus> {
+    let worker = facts.worker.as_ref().ok()?;
+    (worker.runbook.as_deref() == Some(COLUMN_RUNBOOK)).then_some(worker)
 }

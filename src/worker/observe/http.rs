@@ -24,8 +24,7 @@ use crate::check::lost_topic;
 use crate::config::{Config, manual_location};
 use crate::core::hazards::Hazard;
 use crate::core::{Lsn, quote};
-use crate::error::ErrorKind;
-use crate::error::OUTAGE_RUNBOOK;
+use crate::error::{COLUMN_RUNBOOK, ErrorKind, OUTAGE_RUNBOOK};
 use crate::kafka::workarounds::watchdog::stuck_threads;
 use crate::worker_status::{Quantiles, StagePositions, WorkerStatus};
 
@@ -220,6 +219,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
     .map(|lsn| Lsn::from(lsn).to_string());
     let hazard = |hazard: Hazard| Some((hazard.name().into(), status.hazards.summary(hazard)?));
     let runbook = match status.state {
+        WorkerState::Disconnected if status.lacks_column => Some(COLUMN_RUNBOOK),
         WorkerState::Blocked | WorkerState::Disconnected => Some(OUTAGE_RUNBOOK),
         _ => (status.refusal).and_then(|refusal| ErrorKind::Refusal(refusal).runbook()),
     };

@@ -17,7 +17,7 @@ use crate::core::fallback::FallbackReason;
 use crate::core::hazards::Hazards;
 use crate::core::schemas::SchemaName;
 use crate::core::{Diagnostic, Ignored, quarantine};
-use crate::error::{Error, ErrorKind, Refusal};
+use crate::error::{Cause, Error, ErrorKind, Refusal};
 use crate::kafka::producer::statistics::ProducerStatistics;
 use crate::postgres::time::system_time;
 use crate::traces::stats::SharedSpanStats;
@@ -48,6 +48,8 @@ pub(crate) struct Status {
     /// The time since the state was last reported.
     renewed: Stopwatch,
     pub refusal: Option<Refusal>,
+    /// Whether the worker is disconnected because a table lacks a configured column.
+    pub lacks_column: bool,
     /// The time since the stream last received data from PostgreSQL.
     pub last_received: Stopwatch,
     pub progress: StreamProgress,
@@ -217,6 +219,7 @@ impl Status {
             self.since = self.renewed;
         }
         (self.state, self.reason, self.refusal) = (state, reason.into(), None);
+        self.lacks_column = false;
     }
 
     /// Sets the state that corresponds to the error which ended or prevented a streaming session.
@@ -232,7 +235,10 @@ impl Status {
                 self.set_state(WorkerState::Standby, error.diagnostic());
                 self.progress.parked_events = 0; // the active worker reports them
             }
-            _ => self.set_state(WorkerState::Disconnected, error.diagnostic()),
+            _ => {
+                self.set_state(WorkerState::Disconnected, error.diagnostic());
+                self.lacks_column = error.typed_cause() == Some(&Cause::MissingColumn);
+            }
         }
     }
 

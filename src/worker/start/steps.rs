@@ -14,7 +14,7 @@ use crate::core::start_check::{Checkpoint, Server, Slot, StartError};
 use crate::core::startup::{Claim, Step};
 use crate::core::streaming::StreamMode;
 use crate::core::{Lsn, Relay};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Cause, Error, ErrorKind, LIST_BOTH_NAMES, Result};
 use crate::kafka::Producer;
 use crate::kafka::producer::previous_prefix::PreviousPrefix;
 use crate::kafka::producer::transactions::transactional_id;
@@ -33,7 +33,7 @@ use crate::state::slot::consistent_point;
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::snapshot::{self, StateSnapshot};
-use crate::state::slot::{recovery, refusal};
+use crate::state::slot::{recovery, refusal, renames};
 use crate::state::undelivered::parked::{ParkedStore, has_request};
 use crate::state::undelivered::{quarantine, skips};
 use crate::state::{audit, privileges};
@@ -276,7 +276,12 @@ impl<'a> Steps<'a> {
     pub(super) async fn check_publication(&mut self, row: &PositionRow) -> Result<Descriptor> {
         let (config, client) = (self.config, self.client);
         let accepted = publication::check(client, config, row, self.carry).await?;
-        check_columns(client, &config.tables).await?;
+        let columns = check_columns(client, &config.tables).await;
+        columns.map_err(|e| match e.typed_cause() {
+            // The slot can have rows with either name.
+            Some(Cause::MissingColumn) => e.with_hint(LIST_BOTH_NAMES),
+            _ => e,
+        })?;
         row_filters::check_keys(client, config).await?;
         let signs = delayed::Signs::read(client, config).await?;
         let (mut notes, mut warnings) = (Vec::from_iter(signs.notes()), signs.warnings);
@@ -332,6 +337,8 @@ impl<'a> Steps<'a> {
             skips,
             check_text: encoding.is_some(),
             apply_on_poison: true,
+            former_names: renames::former_names(self.client, self.slot_name).await?,
+            catalogs_checked_at: self.server().system.wal_end,
         };
         Ok((destination, Relay::with_options(sources, options), encoding))
     }

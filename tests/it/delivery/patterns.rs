@@ -358,16 +358,13 @@ fn a_swapped_table_halts_the_worker() {
 #[before_release]
 fn a_renamed_table_is_neither_dropped_nor_new() {
     let mut tenants = Tenants::new();
-    tenants.env.exempt(POSITIONS, "recover replaces the slot");
     (1..=2).for_each(|tenant| tenants.create(tenant));
     tenants.insert(1, 2);
     tenants.init();
     let mut worker = tenants.env.start_streaming();
     tenants.env.sql("ALTER SCHEMA tenant_1 RENAME TO tenant_3");
-    let refusal = worker.wait_for_refusal("publication");
-    assert!(refusal.contains("renamed to tenant_3.outbox"), "{refusal}");
-    assert_eq!(tenants.env.run(&["init"]).code, Some(3));
-    tenants.env.run_ok(&["recover", "--wait", "100"]);
+    worker.wait_for_log("table tenant_1.outbox was renamed to tenant_3.outbox");
+    assert_eq!(tenants.init()["added_tables"], json!([]));
     tenants.insert(3, 1);
     assert_eq!(tenants.wait_delivered(), 0);
 

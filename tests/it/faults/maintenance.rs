@@ -177,63 +177,6 @@ fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
 }
 
 #[apply(test)]
-fn following_the_hint_resumes_after_the_outbox_is_renamed() {
-    let (mut env, mut worker) = delivering();
-    env.sql("ALTER TABLE outbox_event RENAME TO events");
-    let insert = |env: &mut TestEnv, revision: i64| {
-        env.sql(&format!("INSERT INTO events (order_id, revision, event_type, payload) VALUES (1, {revision}, 'OrderPaid', '{{}}')"));
-    };
-    insert(&mut env, 6);
-    noise(&mut env);
-    let message = worker.wait_for_refusal("publication");
-    assert!(message.contains("its new name in"), "{message}");
-    worker.stop();
-    env.configure(set().outbox(format!(
-        "[[outbox]]\ntable = 'public.events'\ntopic = {:?}",
-        env.topic.name
-    )));
-    let mut worker = env.start();
-    worker.wait_for_refusal("publication");
-    follow(&mut env, &message);
-    worker.wait_until_streaming();
-    insert(&mut env, 7);
-    assert_eq!(wait_until_confirmed(&mut env), 0);
-    worker.stop();
-}
-
-#[apply(test)]
-fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
-    let (mut env, mut worker) = delivering();
-    worker.stop();
-    env.insert(1, 5);
-    env.sql("ALTER TABLE outbox_event RENAME TO events");
-    env.configure(set().outbox(format!(
-        "[[outbox]]\ntable = 'public.events'\ntopic = {:?}",
-        env.topic.name
-    )));
-    let checked = env.run(&["check"]);
-    assert!(
-        checked
-            .stdout
-            .contains("public.outbox_event was renamed to public.events"),
-        "{}",
-        checked.stdout
-    );
-    let before = env.inventory();
-    let output = env.run(&["init", "--from-now"]);
-    assert!(
-        output.stderr.contains("run `outbox-tailer recover`"),
-        "{}",
-        output.stderr
-    );
-    assert_eq!(env.inventory(), before);
-    follow(&mut env, &output.stderr);
-    let mut worker = env.start_streaming();
-    assert_eq!(wait_until_confirmed(&mut env), 0);
-    worker.stop();
-}
-
-#[apply(test)]
 #[before_release]
 fn following_the_hint_resumes_after_a_publication_change() {
     let (mut env, mut worker) = delivering();

@@ -275,7 +275,8 @@ fn pollers_that_use_a_status_column_need_no_changes() {
         plan.contains("NEW.\"status\" := ''SENT''") && plan.contains("currently 30 events"),
         "{plan}"
     );
-    let locked = plan.rsplit_once("LOCK TABLE").unwrap().1;
+    let (_, locked) = plan.rsplit_once("LOCK TABLE").unwrap();
+    let (locked, _) = locked.split_once("\nCOMMIT;").unwrap();
     assert!(
         plan.contains("= now() WHERE") && !locked.contains("= now() WHERE"),
         "producers would wait: {plan}"

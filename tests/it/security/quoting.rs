@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::support::findings::{apply_fixes, findings};
 use crate::support::servers::shared_postgres;
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::unpublishable::{ODD_KEY, insert, insert_too_large, text_outbox};
 use crate::support::{eventually, worker};
@@ -144,6 +145,8 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
     ));
     let name = serde_json::json!(format!("\"{table}\""));
     env.settings.outbox = format!("[[outbox]]\ntable = {name}\ntopic = '{}'\n", env.topic.name);
+    // Only then is the fix for a nullable column a statement.
+    env.configure(set().without_updates());
     env.log_in_as(&role);
     assert_printable(&env.run(&["check", "--for", "init"]).stdout);
     let names = ["privileges", "ownership", "nullable_column"];

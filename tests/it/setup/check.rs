@@ -132,6 +132,7 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     let remain = [
         "column",
         "not_set_up",
+        "nullable_column",
         "replication_factor",
         "rows_before_slot",
         "table_missing",
@@ -139,7 +140,6 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     ];
     let mended = [
         "idle_timeout",
-        "nullable_column",
         "old_transaction",
         "prepared_transaction",
         "publication_columns",
@@ -188,6 +188,9 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     configure(&mut env, &tables[..7]);
     env.configure(set().without_updates()); // `bare` has no primary key
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    // Without updates, a NULL key is final, so that finding now has a statement.
+    let found = assert_findings(&env, &arguments, &["nullable_column", "replication_factor"]);
+    apply_fixes(&server.url(&env.database), &found, &["nullable_column"]);
     assert_findings(&env, &arguments, &["replication_factor"]);
 }
 

@@ -11,6 +11,8 @@ pub enum PagePart {
     Toml(String, String),
     /// Settings of another program, which that program's tests use.
     Yaml(String),
+    /// A migration, which the tests of the ORMs run.
+    Python(String),
     /// Shell commands that the test does not run.
     NotRun(Vec<String>),
 }
@@ -41,6 +43,7 @@ pub fn parts(page: &str) -> Vec<PagePart> {
                 "toml" => PagePart::Toml(file_named(&text), block.join("\n")),
                 "sh" => PagePart::NotRun(block),
                 "yaml" => PagePart::Yaml(block.join("\n")),
+                "python" => PagePart::Python(block.join("\n")),
                 "text" | "mermaid" => continue,
                 other => panic!("a block of {other:?}, which this test does not know: {block:#?}"),
             });

@@ -20,6 +20,8 @@ pub enum RelayError {
     Columns {
         table: String,
         at: Lsn,
+        /// The table had every configured column at this LSN.
+        checked_at: Lsn,
         source: BindError,
     },
     #[error(

@@ -28,6 +28,9 @@ pub(super) enum RelationState {
 impl Relations {
     pub(super) fn describe(&mut self, relation: Relation, router: &Router) {
         let (oid, at) = (relation.oid, Lsn::from(0));
+        let checked_at = router.options.catalogs_checked_at;
+        let name = format!("{}.{}", relation.schema, relation.name);
+        let has_former_name = router.options.former_names.contains(&(oid, name.clone()));
         let by_oid = (0..)
             .zip(&router.tables)
             .find(|(_, plan)| plan.mapping.oid == oid);
@@ -38,17 +41,24 @@ impl Relations {
                 .iter()
                 .find(|plan| plan.is_named_as(&relation)),
         ) {
-            (Some((_, plan)), _) if !plan.is_named_as(&relation) => Err(RelayError::Renamed {
-                table: plan.name(),
-                now: format!("{}.{}", relation.schema, relation.name),
-                at,
-            }),
+            (Some((_, plan)), _) if !plan.is_named_as(&relation) && !has_former_name => {
+                Err(RelayError::Renamed {
+                    table: plan.name(),
+                    now: name,
+                    at,
+                })
+            }
             (Some((table, plan)), _) => match plan.bind(table, relation) {
                 Ok(format) => Ok(RelationState::Outbox(format.into())),
                 Err(source) => {
                     let lacks_owner = matches!(source, BindError::NoOwner(_));
                     let table = plan.name();
-                    let error = RelayError::Columns { table, at, source };
+                    let error = RelayError::Columns {
+                        table,
+                        at,
+                        checked_at,
+                        source,
+                    };
                     match &plan.mapping.shared {
                         Some(shared) if lacks_owner => {
                             Ok(RelationState::Unmarked(error, shared.fence))

@@ -1,8 +1,9 @@
 //! Detects changes to the publication and its tables since their definition was accepted.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use super::{Defect, Descriptor, PartitionDefinition, PublicationProblem};
+use super::{Defect, Descriptor, PartitionDefinition, PublicationProblem, root_of};
 use crate::core::{Diagnostic, Step, quote::Command};
 
 /// The result of comparing the current publication definition with the accepted one.
@@ -13,6 +14,19 @@ pub enum DescriptorDiff {
     NewPartitions(BTreeMap<String, PartitionDefinition>),
     /// The definition changed in a way that might have kept rows from being streamed.
     Changed(Diagnostic),
+}
+
+/// The recorded and the present name of a table.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Rename {
+    pub old: String,
+    pub new: String,
+}
+
+impl fmt::Display for Rename {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "table {} was renamed to {}", self.old, self.new)
+    }
 }
 
 impl Descriptor {
@@ -65,17 +79,34 @@ impl Descriptor {
         }
     }
 
-    /// Returns a message if an accepted table has been renamed and is now configured under its new
-    /// name.
-    pub fn renamed(&self, now: &Descriptor) -> Option<String> {
+    /// Returns each accepted table that has been renamed, and is now configured under its new name.
+    pub(crate) fn renames(&self, now: &Descriptor) -> Vec<Rename> {
+        let new_names = now
+            .tables_not_in(self)
+            .filter_map(|new| Some((now.table(new)?.oid, new)));
+        let new_names = BTreeMap::from_iter(new_names);
         let renames = self.tables_not_in(now).filter_map(|old| {
-            let oid = self.table(old)?.oid;
-            let new = now
-                .tables_not_in(self)
-                .find(|new| now.table(new).is_some_and(|table| table.oid == oid))?;
-            Some((oid, format!("table {old} was renamed to {new}")))
+            Some(Rename {
+                old: old.clone(),
+                new: (*new_names.get(&self.table(old)?.oid)?).clone(),
+            })
         });
-        Some(renames.min()?.1)
+        renames.collect()
+    }
+
+    /// Gives a table and its partitions' entries its new name.
+    pub(crate) fn rename(&mut self, Rename { old, new }: &Rename) {
+        if let Some(table) = self.tables.remove(old) {
+            self.tables.insert(new.clone(), table);
+        }
+        let rename = |(leaf, partition): (String, _)| match root_of(&leaf) == old {
+            true => (format!("{new}{}", &leaf[old.len()..]), partition),
+            false => (leaf, partition),
+        };
+        self.leaves = std::mem::take(&mut self.leaves)
+            .into_iter()
+            .map(rename)
+            .collect();
     }
 
     /// Describes the first prefix that only this accepted definition has, or only `now`.
@@ -143,7 +174,7 @@ impl Descriptor {
                     }
                 }
                 _ => {
-                    let hint = "if it was renamed, put its new name into [[outbox]] and restart the worker";
+                    let hint = "if it was only renamed, put its new name into [[outbox]] and restart the worker, which needs no other step";
                     return Some(
                         Diagnostic::new(format!("table {name} no longer exists")).with_hint(hint),
                     );
@@ -290,6 +321,25 @@ mod tests {
             |d| d.publication.as_mut().unwrap().xmin = "701".into(),
             "it now publishes insert)",
         );
+    }
+
+    #[test]
+    fn a_renamed_table_keeps_its_partitions() {
+        let mut now = descriptor();
+        let rename = Rename {
+            old: "public.o".into(),
+            new: "shop.events".into(),
+        };
+        now.rename(&rename);
+        assert_eq!(Vec::from_iter(now.leaves.keys()), ["shop.events/4"]);
+        assert_eq!(descriptor().renames(&now), [rename]);
+        now.tables
+            .get_mut("shop.events")
+            .unwrap()
+            .as_mut()
+            .unwrap()
+            .oid = 9;
+        assert_eq!(descriptor().renames(&now), []);
     }
 
     #[test]

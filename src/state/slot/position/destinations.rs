@@ -24,6 +24,7 @@ use crate::core::quote::Command;
 use crate::core::{Diagnostic, quote};
 use crate::error::Result;
 use crate::postgres::Query;
+use crate::postgres::catalog::descriptor::Rename;
 use crate::postgres::xid::{FullXid, full_xid};
 use crate::state::audit::{
     self, AcceptedChange, AuditAction, Destinations, READ, actions_sql, last_sql,
@@ -388,6 +389,44 @@ pub(crate) async fn note_start(
     }
     begun.extend(recorded.setting_hashes());
     delete_starts_except(client, slot, &begun).await
+}
+
+/// Gives the recorded destinations of a renamed table, and their starts, to its new entry. A table that
+/// matches a pattern has none of its own.
+pub(in crate::state) async fn rename_entry(
+    client: &impl Query,
+    config: &Config,
+    Rename { old, new }: &Rename,
+) -> Result<()> {
+    fn move_entry<T>(map: &mut BTreeMap<String, T>, old: &str, new: &str) {
+        if let Some(value) = map.remove(old) {
+            map.insert(new.to_owned(), value);
+        }
+    }
+    let slot = &config.postgres.slot;
+    let mut recorded = Destinations::read(client, slot).await?;
+    if !recorded.routes.contains_key(old) {
+        return Ok(());
+    }
+    let starts = read_starts(client, slot).await?;
+    for setting in Setting::ALL {
+        // A worker can have started with a value that `init` has not accepted yet.
+        let values = [
+            recorded.of(setting).0.get(old).cloned(),
+            setting.configured(config).remove(new),
+        ];
+        for value in values.iter().flatten() {
+            if let Some(&start) = starts.get(&setting_hash(old, value)) {
+                store_start(client, slot, &[&setting_hash(new, value)], start).await?;
+            }
+        }
+    }
+    move_entry(&mut recorded.routes, old, new);
+    move_entry(&mut recorded.changes, old, new);
+    move_entry(&mut recorded.formats, old, new);
+    move_entry(&mut recorded.format_changes, old, new);
+    // The next worker deletes the starts under the old name.
+    audit::record(client, slot, &recorded).await
 }
 
 /// The transaction that had last moved the position when a worker first used a setting, and the next one.

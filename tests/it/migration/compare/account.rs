@@ -155,6 +155,16 @@ fn compare_is_not_ready_for_a_table_that_cannot_have_the_trigger() {
 }
 
 #[apply(test)]
+fn compare_is_not_ready_for_what_the_plan_of_a_cutover_refuses() {
+    let mut shop = delivered(PLAIN, 30);
+    shop.env.sql(
+        r#"CREATE TRIGGER "~~last" BEFORE UPDATE ON outbox FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"#,
+    );
+    let compared = shop.compare(&["--accept-differences"]);
+    assert_prints(&compared, 6, &["fires after the cutover trigger"]);
+}
+
+#[apply(test)]
 fn compare_reads_partitions_with_the_privilege_on_their_table() {
     let mut shop = Shop::new(PLAIN);
     let reader = format!("reader_{}", shop.env.database);
