@@ -501,7 +501,7 @@ impl<'a> RolePrivileges<'a> {
                 Fault::RowSecurity,
                 format!("row-level security may hide rows of {hidden} from role {role}"),
                 &format!("access to every row, which `outbox-tailer {purpose}` requires and GRANT cannot give"),
-                Step::sql(&format!("ALTER ROLE {role} BYPASSRLS; -- requires a superuser; alternatively, log in as the table's owner")),
+                Step::sql(&format!("ALTER ROLE {role} BYPASSRLS; -- requires a superuser; the table's owner needs it only with FORCE ROW LEVEL SECURITY")),
             );
         }
         Ok(())

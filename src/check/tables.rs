@@ -169,7 +169,8 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
             names.extend(table.key_parts().into_iter().flat_map(|part| part.0));
         }
         let sql = "SELECT a.attname::text FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid
-                   WHERE a.attrelid = $1 AND a.attname = ANY($2::text[]) AND NOT a.attnotnull AND NOT t.typnotnull";
+                   WHERE a.attrelid = $1 AND a.attname = ANY($2::text[]) AND NOT a.attnotnull AND NOT t.typnotnull
+                     AND (SELECT relkind FROM pg_class WHERE oid = $1) <> 'v'";
         for column in client
             .rows::<String>("read the columns of the outbox table", sql, &[&oid, &names])
             .await?

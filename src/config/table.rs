@@ -120,7 +120,7 @@ pub(crate) fn stream_error(tables: &[TableConfig], error: RelayError) -> Error {
     if at < checked_at && table.can_omit(&column) {
         return Error::refusal(Refusal::Columns, table.with_preset_hint(&column, error.to_string()))
             .with_hint(LIST_BOTH_NAMES)
-            .with_hint(r#"if it was added after these rows, set missing_columns = "ignore" in [[outbox]] and restart the worker, which publishes them without that column's header"#)
+            .with_hint(r#"if it was added after these rows, set missing_columns = "ignore" in [[outbox]] and restart the worker, which publishes them without that column's header; remove the setting once the worker has caught up, because it also hides a renamed column"#)
             .with_step(Step::with("or, to publish the rows as the table has them now, run", Command::tailer("recover")));
     }
     let error = from_relay_error(error);

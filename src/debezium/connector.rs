@@ -87,7 +87,7 @@ fn check(settings: &ConnectSettings) -> Result<(), String> {
 /// otherwise be taken for the setting's default, or for a name.
 fn require_values(settings: &ConnectSettings) -> Result<(), String> {
     static NEEDED: LazyLock<Regex> = LazyLock::new(|| {
-        let pattern = r"(?x)^( slot\.(name|drop\.on\.stop) | (plugin|publication)\.name | exactly\.once\..*
+        let pattern = r"(?x)^( slot\.(name|drop\.on\.stop) | (plugin|publication)\.name | (table|schema)\.(in|ex)clude\.list | exactly\.once\..*
             | \w+\.(handling|precision)\.mode | (key|value|header)\.converter(\..*schemas\.enable)?
             | transforms\.[^.]+\.(table\..*|route\.by\.field|route\.tombstone.*) )$";
         Regex::new(pattern).expect("the expression is valid")
@@ -384,6 +384,7 @@ mod tests {
             "value.converter.schemas.enable",
             "transforms.outbox.table.expand.json.payload",
             "slot.name",
+            "table.include.list",
         ] {
             let refusal = checked(format!("{name}=${{env:X}}")).unwrap_err();
             assert!(refusal.starts_with(name), "{refusal}");

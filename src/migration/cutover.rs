@@ -97,7 +97,6 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
 
     let mut plan = Plan::new(&gather::facts(ctx, args, &column).await?, args);
     fail_with_all(std::mem::take(&mut plan.refusals))?;
-    plan.notes.iter().for_each(|line| note(line));
     let checked = Box::pin(checks::run(ctx, &plan, args, setup)).await?;
     match args.dry_run {
         true => Box::pin(script::print(ctx, &plan, args, setup)).await,

@@ -291,7 +291,7 @@ impl<'a> Removal<'a> {
                     .or_give_up("once you have dealt with these and any other events that have not been streamed yet", Destructive::StartOver)
                 } else {
                     cannot.because(holds("unpublished event")).with_hint(
-                        "run the worker with the old configuration until it has caught up",
+                        "run the worker with the old configuration until it has caught up, after giving the table its old name again if it was renamed",
                     )
                 });
             }

@@ -180,6 +180,9 @@ fn the_table_is_renamed() {
         let (mut shop, mut worker) = running(orm);
         recipe.migrate(&mut shop);
         worker.wait_for_refusal("publication");
+        let screen = shop.env.run(&["status"]).stdout;
+        let is_right = screen.contains("put its new name") && !screen.contains("REPLICA IDENTITY");
+        assert!(is_right, "{screen}");
         shop.wait_for_writes();
         shop.configure(&recipe.settings);
         restart(&shop, &mut worker);

@@ -11,6 +11,7 @@ use crate::config::{TableConfig, accept::Accepted};
 use crate::error::Result;
 use crate::kafka;
 use crate::migration::bypass::warn_of_overtaken_keys;
+use crate::output::note;
 use crate::predecessor::Review;
 use crate::setup::kafka::require_topics;
 use crate::setup::open_transactions::wait_for_open_transactions;
@@ -42,9 +43,26 @@ pub(super) async fn run<'a>(
     args: &CutoverArgs,
     setup: &InitOptions,
 ) -> Result<Checked<'a>> {
-    let (config, tables) = (ctx.config, &plan.tables[..]);
     let mut checked = Checked::default();
-    for check in &plan.checks {
+    // The notes on a flag's values would distract from a refusal of rows with a third value.
+    let is_first = |check: &Check| *check == Check::RowsInProgress;
+    let (first, others) = plan.checks.split_at(plan.checks.partition_point(is_first));
+    make(ctx, plan, first, args, setup, &mut checked).await?;
+    plan.notes.iter().for_each(|line| note(line));
+    make(ctx, plan, others, args, setup, &mut checked).await?;
+    Ok(checked)
+}
+
+async fn make<'a>(
+    ctx: &Context<'_>,
+    plan: &'a Plan,
+    checks: &[Check],
+    args: &CutoverArgs,
+    setup: &InitOptions,
+    checked: &mut Checked<'a>,
+) -> Result<()> {
+    let (config, tables) = (ctx.config, &plan.tables[..]);
+    for check in checks {
         match check {
             Check::RowsInProgress => {
                 for values in FlagValues::of(ctx.client(), tables) {
@@ -85,5 +103,5 @@ pub(super) async fn run<'a>(
             }
         }
     }
-    Ok(checked)
+    Ok(())
 }

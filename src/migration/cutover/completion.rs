@@ -36,11 +36,15 @@ pub(super) async fn report_new(
 
 /// Reports a cutover that an earlier run has completed.
 pub(super) async fn report_earlier(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
-    let rest = (ctx.active_pid().await?).map_or(" except start the worker", |_| "");
+    let rest = if go_ahead::is_needed(ctx).await? {
+        " until consumers have caught up"
+    } else {
+        (ctx.active_pid().await?).map_or(" except start the worker", |_| "")
+    };
     require_no_gap(ctx).await?;
     let boundary = boundary(ctx, &ownership(ctx).await?, tables).await?;
     outln!("nothing to do{rest}: {boundary}");
-    Ok(())
+    go_ahead::note_if_needed(ctx).await
 }
 
 /// Fails with the worker's refusal if the slot was dropped, invalidated or advanced since the cutover

@@ -70,7 +70,8 @@ pub(super) fn refuse_stamped(table: &CutoverTable, stamped: Option<&StampedRows>
 pub(super) fn refuse_previous_flag(options: Option<&str>) -> Result<()> {
     match options {
         Some(options) => Err(Error::usage(format!("the previous cutover used {options}"))
-            .with_hint("pass these options again, or --no-flag if the pollers now select rows by the timestamp column")),
+            .with_hint("pass these options again, or --no-flag if the pollers now select rows by the timestamp column")
+            .with_hint("or, if that column and the pollers are gone for good, add --for-good instead")),
         None => Ok(()),
     }
 }

@@ -24,12 +24,20 @@ pub(super) async fn give(ctx: &Context<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether a complete cutover still needs the go-ahead.
+pub(super) async fn is_needed(ctx: &Context<'_>) -> Result<bool> {
+    let stage = Unfinished::read(ctx.client(), ctx.slot_name()).await?;
+    Ok(matches!(stage, Some(Unfinished::Consumers)))
+}
+
 /// Prints the remaining step if a complete cutover needs the go-ahead.
 pub(super) async fn note_if_needed(ctx: &Context<'_>) -> Result<()> {
-    let stage = Unfinished::read(ctx.client(), ctx.slot_name()).await?;
-    if let Some(stage @ Unfinished::Consumers) = stage {
+    if is_needed(ctx).await? {
         let other = "start a worker without worker.wait_for_takeover only then";
-        note(&format!("warning: {}", stage.describe().with_hint(other)));
+        note(&format!(
+            "warning: {}",
+            Unfinished::Consumers.describe().with_hint(other)
+        ));
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ const PARTITIONS_SHOWN: usize = 100;
 const UNSUITABLE: &str = "
 WITH RECURSIVE tree AS (
   SELECT c.oid AS root, c.oid FROM unnest($1::text[], $2::text[]) AS w(schema, name) JOIN pg_namespace n ON n.nspname = w.schema,
-  LATERAL (SELECT c.oid FROM pg_class c WHERE c.relname = w.name AND c.relnamespace = n.oid LIMIT 1) c
+  LATERAL (SELECT c.oid FROM pg_class c WHERE c.relname = w.name AND c.relnamespace = n.oid AND c.relkind <> 'v' LIMIT 1) c
   UNION
   SELECT root, inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid),
 identity AS MATERIALIZED (

@@ -546,6 +546,11 @@ fn a_row_that_is_left_unpublished_keeps_a_status_that_no_poller_selects() {
         "{refused:#?}"
     );
     env.sql("ALTER TABLE outbox_event DROP CONSTRAINT tied");
+    // The poller has continued with a later event of a failed one's key.
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload, status)
+         SELECT 5, max(revision) + 1, 'OrderSent', '{}', 'SENT' FROM outbox_event",
+    );
 
     // A poller gives another row up once the trigger exists.
     let mut waiting = worker::spawn(&env.config, &leaving("order_id IN (5, 6)"));
@@ -560,9 +565,12 @@ fn a_row_that_is_left_unpublished_keeps_a_status_that_no_poller_selects() {
     );
     env.run_ok(&leaving("order_id = 7"));
 
-    let statuses = "SELECT string_agg(status, ' ' ORDER BY order_id) FROM outbox_event WHERE order_id IN (5, 6, 7)";
-    env.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id IN (5, 6, 7)");
+    let statuses = "SELECT string_agg(status, ' ' ORDER BY order_id) FROM outbox_event WHERE order_id IN (5, 6, 7) AND event_type <> 'OrderSent'";
+    env.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id IN (5, 6, 7) AND event_type <> 'OrderSent'");
     assert_eq!(env.value::<String>(statuses), "FAILED SENT REJECTED");
+    env.drop_slot();
+    let recovered = env.run_ok(&["recover", "--wait", "100"]);
+    assert!(!recovered.stderr.contains("bypassed"), "{recovered:#?}");
     env.configure(set().worker(EAGER));
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);

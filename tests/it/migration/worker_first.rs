@@ -81,6 +81,9 @@ fn a_waiting_worker_needs_a_go_ahead_after_a_cutover_that_moves_keys() {
     env.assert_usage_error(&GO_AHEAD, &["the cutover is not complete"]);
     let cutover = env.run_ok(&["cutover", "--accept-differences", "--wait", "100"]);
     assert!(cutover.stderr.contains(GO_AHEAD[1]), "{cutover:#?}");
+    let again = env.run_ok(&["cutover", "--wait", "100"]);
+    let is_safe = again.stderr.contains(GO_AHEAD[1]) && !again.stdout.contains("start the worker");
+    assert!(is_safe, "{again:#?}");
     env.sql(WRITE);
     worker.wait_for_log("the cutover moves keys");
     let status = env.run(&["status"]);

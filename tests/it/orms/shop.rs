@@ -248,11 +248,15 @@ impl Shop {
 
     /// Waits until the slot has confirmed everything that is committed now.
     pub fn wait_confirmed(&mut self) {
-        let now = self.env.client.query_one("SELECT pg_current_wal_flush_lsn()", &[]);
+        let now = self
+            .env
+            .client
+            .query_one("SELECT pg_current_wal_flush_lsn()", &[]);
         let now = u64::from(now.unwrap().get::<_, PgLsn>(0));
         eventually("the slot is confirmed", || {
             // Without more WAL, an idle worker advances only after its idle interval.
-            self.env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+            self.env
+                .sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
             (self.env.positions().0 >= now).then_some(())
         });
     }

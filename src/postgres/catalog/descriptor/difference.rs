@@ -6,6 +6,8 @@ use std::fmt;
 use super::{Defect, Descriptor, PartitionDefinition, PublicationProblem, root_of};
 use crate::core::{Diagnostic, Step, quote::Command};
 
+const RENAMED: &str = "if it was only renamed, put its new name into [[outbox]], restart the worker, and omit any further step";
+
 /// The result of comparing the current publication definition with the accepted one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DescriptorDiff {
@@ -149,6 +151,10 @@ impl Descriptor {
                 (_, None) => format!(
                     "table {name} is set up for this slot but missing from this worker's configuration (it might have been added with another configuration file)"
                 ),
+                (Some(_), Some(Some(is))) if is.kind == "v" => {
+                    let change = format!("table {name} no longer exists, and a view has its name");
+                    return Some(Diagnostic::new(change).with_hint(RENAMED));
+                }
                 (Some(was), Some(Some(is))) if was.oid != is.oid => {
                     format!(
                         "table {name} was replaced by another table of the same name (OID {}, previously {})",
@@ -174,10 +180,8 @@ impl Descriptor {
                     }
                 }
                 _ => {
-                    let hint = "if it was only renamed, put its new name into [[outbox]] and restart the worker, which needs no other step";
-                    return Some(
-                        Diagnostic::new(format!("table {name} no longer exists")).with_hint(hint),
-                    );
+                    let change = format!("table {name} no longer exists");
+                    return Some(Diagnostic::new(change).with_hint(RENAMED));
                 }
             };
             return Some(change.into());
@@ -285,6 +289,10 @@ mod tests {
         check(
             |d| *d.tables.get_mut("public.o").unwrap() = None,
             "table public.o no longer exists",
+        );
+        check(
+            |d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().kind = "v".into(),
+            "a view has its name; if it was only renamed, put its new name",
         );
         check(
             |d| drop(d.tables.insert("public.new".into(), None)),
