@@ -92,27 +92,34 @@ pub(crate) const COLUMN_RUNBOOK: &str = "docs/orms.md#renaming-a-column";
 pub(crate) const LIST_BOTH_NAMES: &str = "if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker";
 
 /// The reasons for a refusal, as logs and the position row name them.
+///
+/// The variants' comments are part of `docs/reference.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Refusal {
-    /// The slot is ahead of the position or invalidated, or the slot or the position row is
-    /// missing.
+    /// The slot is lost or was advanced, or the position row is missing or was changed. Run `recover`.
     Gap,
-    /// The server is not the recorded one, or its WAL lacks events that were published.
+    /// The server is another one, or a restored copy that lacks published events. Correct `postgres.url` and
+    /// restart, or run `recover --accept-identity`. On a refreshed staging database that has its own topics and
+    /// witness, run `init --start-over --from-now`.
     Identity,
-    /// The publication or an outbox table has changed.
+    /// The publication or an outbox table was changed, even if only briefly, or a row might lack an update of its
+    /// transaction. Run the SQL in the message, and then `recover`.
     Publication,
-    /// A configured column is missing, or is of a type that cannot be published.
+    /// A configured column is missing, or has a type that cannot be published. If it was renamed, list its old and
+    /// its new name in the configuration, and restart.
     Columns,
-    /// An event cannot be published in its present form.
+    /// An event is unpublishable. Remove the cause, set `on_poison`, or run `skip`.
     Poison,
-    /// The Kafka cluster is not the recorded one.
+    /// A topic has fewer partitions than before: restore them with the command in the message. Or the cluster or
+    /// the partitioner is another one: if you intend that, run `verify` under the old configuration, let consumers
+    /// catch up so that no new event overtakes an old one, and run `init --accept-kafka` under the new one.
     Kafka,
-    /// A row that was inserted after the cutover is not marked as owned by the stream.
+    /// A row has bypassed the cutover trigger. Run `cutover` again, with `--drain` if no poller runs.
     Fence,
-    /// A newer version of this program created the state tables.
+    /// A newer release has converted the worker's tables. Install that release.
     Schema,
-    /// `handover` has ended the stream on this server.
+    /// `handover --seal` has ended the stream on this server. Run `handover --accept` on the new server.
     Sealed,
 }
 
@@ -476,6 +483,13 @@ pub(crate) fn poison_error(
     }))
 }
 
+/// Returns the alternative to raising a limit for an oversized event.
+pub(crate) fn park_instead() -> Step {
+    Step::new(
+        "or set on_poison = \"park_key\" in [[outbox]], run init and restart the worker, after which only this event and the later ones of its key wait",
+    )
+}
+
 /// Describes the event at which the stream halts.
 pub(crate) fn halted_at(
     event: &UnpublishableEvent,
@@ -497,8 +511,10 @@ pub(crate) fn halted_at(
             Unpublishable::Refused(_) | Unpublishable::Rejected { .. } => "if the cause can be removed, do that and restart the worker",
             _ => "to keep the event and continue, set on_poison = \"park_key\" or \"dead_letter\" in [[outbox]], run init and restart the worker",
         });
+        let is_too_large = matches!(event.why, Unpublishable::TooLarge { .. });
+        diagnostic = diagnostic.with_steps(is_too_large.then(park_instead));
     }
-    Destructive::Skip(event).suggest(diagnostic, "as a last resort")
+    Destructive::Skip(event).suggest(diagnostic, "or, as a last resort")
 }
 
 #[cfg(test)]

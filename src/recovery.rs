@@ -19,6 +19,16 @@
 //!
 //! With `recover.automatic`, a worker takes the same steps, unless [`crate::core::recovery`] or the
 //! [`assessment`] leaves the decision to an operator.
+//!
+//! # Cost
+//!
+//! A recovery scans the table several times, and sorts the rows after the last watermark. It also looks for missing
+//! revisions. That is cheap with a B-tree index that begins with the key and the revision, on the table or on each
+//! partition. The key must have a built-in type. Without such an index, PostgreSQL sorts the whole table. It can
+//! also do so if a revision is missing, to learn whether the application skips revisions.
+//!
+//! Step 2 sorts only the rows of the keys that have a new one. It sorts them all again if a checksum shows that the
+//! older rows have changed since step 1, such as by an UPDATE or an attached partition.
 
 use std::collections::HashSet;
 

@@ -66,8 +66,13 @@ pub(crate) async fn grant_to_worker(
         denied = worker.lacked_by_worker().await?;
         let object = |privileges: &str| Some(privileges.split_once(" ON ")?.1.to_owned());
         granted.retain(|wanted| denied.iter().all(|lacked| object(lacked) != object(wanted)));
-        for privileges in &granted {
-            outln!("granted {privileges} to role {role}");
+        match &granted[..] {
+            [] => {}
+            [privileges] => outln!("granted {privileges} to role {role}"),
+            all => outln!(
+                "granted the worker's privileges to role {role}, in {} statements",
+                all.len()
+            ),
         }
     }
 

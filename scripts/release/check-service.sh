@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Boots Debian 11 with systemd and runs the `sudo` commands from docs/setup.md, once with the package and once as after
 # `cargo install`. The service must publish to a real Kafka under the unit's restrictions, and restart after a kill.
-# Then it follows docs/tutorial.md from a new service's table to production.
+# Then it follows docs/tutorial.md and docs/production.md from a new service's table to production.
 # Uses the output of scripts/release/dist.sh. Needs Debian and root.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -139,8 +139,8 @@ follow_setup() {
     serves cargo_install
 }
 
-tutorial() { # prints the block of the tutorial that contains $1, with the addresses of this script's servers
-    block "$1" docs/tutorial.md | sed -E "s/localhost:5432|pg1:5432,pg2:5432/127.0.0.1:$postgres/
+tutorial() { # prints the block of the tutorial or its sequel that contains $1, with the addresses of this script's servers
+    block "$1" <(cat docs/tutorial.md docs/production.md) | sed -E "s/localhost:5432|pg1:5432,pg2:5432/127.0.0.1:$postgres/
         s/localhost:9092|kafka1:[^\"]*/127.0.0.1:$plain/; s/0.0.0.0:9464/127.0.0.1:0/"
 }
 
@@ -156,7 +156,7 @@ follow_tutorial() {
     as_after_cargo_install
     { tutorial "CREATE TABLE" && tutorial "CREATE ROLE"; } | sql --dbname shop
     tutorial "[[outbox]]" >"$tree/root/outbox-tailer.toml"
-    console "granted USAGE"
+    console "granted the worker"
 
     { tutorial "[prune]" && tutorial "[[outbox]]" | sed -n '/^\[\[outbox/,$p'; } >"$tree/root/outbox-tailer.toml"
     tutorial "sudo useradd" | inside SUDO_EDITOR=/root/editor bash -e

@@ -23,7 +23,7 @@ pub(crate) async fn note(config: &Config, limit: Duration) -> Option<Diagnostic>
     let (cost, topics) = facts.ok()?.ok().filter(|(cost, _)| cost.is_high())?;
     // An outage is no reason to give up rows.
     let Ok(Ok(settings)) = timeout(limit, retention(&config.kafka, &topics)).await else {
-        return Some(cost.describe().with_hint("see docs/scaling.md#sizing"));
+        return Some(cost.describe().with_hint("see docs/sizing.md"));
     };
     let settings = Vec::from_iter(topics.iter().map(|topic| settings.get(topic).copied()));
     Some(cost.describe().with_steps(cost.advice(&settings)))

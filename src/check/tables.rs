@@ -388,7 +388,7 @@ pub(super) async fn cutover_trigger(
             }
             if shared.is_none() {
                 problem = problem.with_step(Step::with(
-                    "alternatively, let the pollers deliver every row, stop them, and run",
+                    "or let the pollers deliver every row, stop them, and run",
                     Command::tailer("init --from-now"),
                 ));
             } else if !has_column && problem.commands().is_empty() {

@@ -63,19 +63,35 @@ pub enum SenderKind {
 }
 
 /// Why a stream has its sender. Audit records store these names.
+///
+/// The variants' comments are part of `docs/reference.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum SenderReason {
+    /// `kafka.sender` names the sender. This is tested at every start.
     Configured,
+    /// librdkafka, because the built-in sender lacks one of `kafka.properties`, as for OIDC. This is tested at
+    /// every start.
     Property,
+    /// librdkafka, because `kafka.producers` is above 1. This is tested at every start.
     Producers,
+    /// The built-in sender, because the stream was created with `exactly_once`.
     ExactlyOnce,
+    /// The built-in sender, because the event topics had more than 6 partitions in all, and more than 2 on a
+    /// broker.
     ManyPartitions,
+    /// librdkafka, because the delivery was `at_least_once`, and the event topics had at most 6 partitions in all,
+    /// or at most 2 on each broker.
     FewPartitions,
+    /// librdkafka, because the built-in sender could not connect, log in or write. The command has printed why.
     TrialFailed,
+    /// librdkafka, because a broker took over 100 ms for each write to the witness topic, for 4 s.
     SlowBrokers,
+    /// librdkafka, because `compression.type` is zstd, and a broker lacks that codec.
     MissingCodec,
+    /// librdkafka, because no choice is stored, as when one of the first three reasons applied when the stream was
+    /// created.
     NotChosen,
 }
 

@@ -9,6 +9,31 @@
 //! - `messages`, `records`: the bytes of requests and of record batches.
 //! - `settings`: the properties that the sender implements.
 //! - `trial`: tries the sender for `check`, and before a stream gets it.
+//!
+//! # Requests and leaders
+//!
+//! The built-in sender has one connection to each leader, with one request in flight. Batches grow meanwhile. By
+//! default, a request holds up to 1,000,000 bytes of them, longest waiting first. A retry sends the same bytes, and
+//! the producer epoch never changes. A gateway can reject a whole request for one invalid record. So an event
+//! counts as unpublishable only if it was alone in its request.
+//!
+//! A request is abandoned before its timeout only if another broker leads one of its partitions, and either the
+//! leader epoch has risen or its own broker is no longer listed. Some services name another leader in each answer.
+//!
+//! Any broker can answer a lookup of leaders, so the brokers take turns. One that was silent in the last 15 s is
+//! asked last. A lookup has a connection of its own, so that it waits behind no batch. A broker might allow only a
+//! few, so that one closes after half a second. If it fails, the leaders' connections carry lookups too. After a
+//! failure, the sender alternates between the listed brokers and `kafka.brokers`, because all brokers might have
+//! moved. If a name has several IP addresses, it tries another one. A timeout doubles only after every address has
+//! failed, because one silent broker is no sign of a slow network.
+//!
+//! # The other clients
+//!
+//! Beside the built-in sender, a librdkafka client watches the topics and their end offsets. It carries no event,
+//! so the worker replaces it without restarting the stream. If that client gets no metadata, the worker reports an
+//! outage only if the sender gets no answer either. It warns if three such clients in a row fail, because a lost
+//! topic would go unnoticed meanwhile. Without `exactly_once`, another librdkafka client writes the witness record.
+//! If it stays with a fenced broker, the worker replaces it once before it restarts the stream.
 
 mod connection;
 mod coordinator;

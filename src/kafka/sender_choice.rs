@@ -1,4 +1,7 @@
 //! Decides which sender suits a stream.
+//!
+//! If a column determines the topic, the partitions of every existing topic that fits the pattern count, and so
+//! does `kafka.new_topics.partitions`. The copy of a slot keeps the sender of its origin.
 
 use std::collections::BTreeMap;
 

@@ -29,7 +29,7 @@ pub(crate) fn refuse_stuck_rows(stuck: &[Diagnostic]) -> Result<()> {
     }
     let causes = Vec::from_iter(stuck.iter().map(Diagnostic::cause));
     let publish =
-        "to publish the pending rows now, whatever their age, stop the pollers and add --drain";
+        "or, to publish the pending rows now, whatever their age, stop the pollers and add --drain";
     Err(
         Error::usage("the cutover would hold every new event until all pending rows are delivered")
             .because(causes.join("; "))

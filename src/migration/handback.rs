@@ -331,7 +331,10 @@ async fn check_rows(ctx: &Context<'_>, tables: &[CutoverTable], owed: &Owed) -> 
 }
 
 fn or_give_up(error: Error, slot: &str) -> Error {
-    error.or_give_up("to hand back anyway", Destructive::GiveUpUndelivered(slot))
+    error.or_give_up(
+        "or, to hand back anyway",
+        Destructive::GiveUpUndelivered(slot),
+    )
 }
 
 /// Fails if rows are listed in `outbox_tailer.not_streamed`, as after `accept-gap`. The
@@ -505,7 +508,7 @@ fn stored_copies_error(slot: &str, owed: &Owed) -> Error {
     ))
     .with_step(Step::with("first run", Command::tailer("parked --retry")))
     .or_give_up(
-        "for an event that can never be published",
+        "or, for an event that can never be published",
         Destructive::GiveUpParked,
     )
 }

@@ -2,6 +2,10 @@
 //!
 //! A failover or a restore rewinds sequences with the rest of the database. The new events are
 //! published, but a consumer that deduplicates by id drops them.
+//!
+//! After a failover, numeric ids and ids from a sequence might have been reused. An automatic recovery must rule
+//! that out, with the witness of `exactly_once`, or by comparing rows with their records. That comparison needs
+//! `key_format` and `payload_format` to be `text`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;

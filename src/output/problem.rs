@@ -28,16 +28,12 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Displays the numbered steps of a diagnostic.
+/// Displays the steps of a diagnostic.
 pub(crate) struct Fix<'a>(pub &'a Diagnostic);
 
 impl fmt::Display for Fix<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, step) in self.0.steps().iter().enumerate() {
-            let label = if index == 0 { "fix" } else { "" };
-            write_step(f, [label, ""].map(indent), index + 1, step)?;
-        }
-        Ok(())
+        write_steps(f, ["fix", ""].map(indent), 1, &self.0.steps())
     }
 }
 
@@ -46,10 +42,27 @@ pub(crate) struct Steps<'a>(pub &'a [Step], pub usize);
 
 impl fmt::Display for Steps<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut numbered = (self.1..).zip(self.0);
-        numbered
-            .try_for_each(|(number, step)| write_step(f, ["  "; 2].map(String::from), number, step))
+        write_steps(f, ["  "; 2].map(String::from), self.1, self.0)
     }
+}
+
+/// Numbers the steps of a sequence. An alternative gets no number, so that no reader takes it for the next step.
+/// The first line begins with `first`, and the others with `rest`.
+fn write_steps(
+    f: &mut fmt::Formatter<'_>,
+    [first, rest]: [String; 2],
+    mut number: usize,
+    steps: &[Step],
+) -> fmt::Result {
+    for (index, step) in steps.iter().enumerate() {
+        let mut lead = if index == 0 { &first } else { &rest }.clone();
+        if index == 0 || !step.is_alternative() {
+            lead += &format!("{number}. ");
+            number += 1;
+        }
+        write_step(f, [&lead, &rest], step)?;
+    }
+    Ok(())
 }
 
 fn indent(label: &str) -> String {
@@ -62,15 +75,10 @@ fn write_line(f: &mut fmt::Formatter<'_>, label: &str, text: &str) -> fmt::Resul
 
 /// Writes a step, with its command on a line of its own. Its first line begins with `first`, and the
 /// others with `rest`.
-fn write_step(
-    f: &mut fmt::Formatter<'_>,
-    [first, rest]: [String; 2],
-    number: usize,
-    step: &Step,
-) -> fmt::Result {
+fn write_step(f: &mut fmt::Formatter<'_>, [first, rest]: [&str; 2], step: &Step) -> fmt::Result {
     let role = (step.role()).map_or(String::new(), |role| format!(" (as {role})"));
     let Some(command) = step.command() else {
-        return writeln!(f, "{first}{number}. {}{role}", visible(step.text()));
+        return writeln!(f, "{first}{}{role}", visible(step.text()));
     };
     let (before, after) = step.around_command();
     let before = before.trim_end_matches([':', ' ']);
@@ -80,7 +88,7 @@ fn write_step(
         Some(lead) if step.role().is_some() => lead.trim_end_matches(','),
         _ => before,
     };
-    writeln!(f, "{first}{number}. {}{role}:", visible(before))?;
+    writeln!(f, "{first}{}{role}:", visible(before))?;
     let command = format!("`{command}`");
     writeln!(
         f,
@@ -120,7 +128,7 @@ mod tests {
   fix     1. run (as a Kafka administrator):
                kafka-configs.sh --alter
              and wait
-          2. as a last resort, run (as the table owner):
+          or, as a last resort, run (as the table owner):
                outbox-tailer skip 'a; run \u{60}b\u{60}'
              which leaves the event unpublished
   runbook docs/operations.md#an-unpublishable-event
@@ -131,6 +139,22 @@ mod tests {
             runbook: error.kind.runbook().map(str::to_owned),
         };
         assert_eq!(problem.to_string(), expected);
+    }
+
+    #[test]
+    fn an_alternative_has_no_number_and_does_not_interrupt_the_sequence() {
+        let steps = [
+            "order a disk",
+            "or, if none is left, rent one",
+            "otherwise wait",
+            "restart",
+        ];
+        let expected = "  1. order a disk
+  or, if none is left, rent one
+  otherwise wait
+  2. restart
+";
+        assert_eq!(Steps(&steps.map(Step::new), 1).to_string(), expected);
     }
 
     #[test]

@@ -1,6 +1,18 @@
 //! Reads a [`Sample`] from Kafka, PostgreSQL and the schema registry, without changing any of them.
 //!
 //! `newest_records` reads the records, and `stored_rows` the rows from which they might have been built.
+//!
+//! # Limits
+//!
+//! | source | limit |
+//! |---|---|
+//! | records | the newest 100 of each partition. With many partitions, about 2,000 in all, but at least 4 of each. At most 32 MiB and 30 s |
+//! | rows | those with the records' ids, and the newest 4,000 in each table's last 1,000 pages. Earlier pages follow for up to 2 s, until 1,000 rows are found. Then 1,000 rows of 500 pages from all parts of the table. At most 64 MiB and 30 s |
+//! | pending rows | `compare` reads all if that takes less than 2 s, and otherwise those in 10,000 pages from all parts of the table. It watches them for at most 10 s |
+//! | topics that come from a column | those in `topics`. Otherwise, those of the newest rows and of the table's first 100,000. With `--table`, those of the newest rows, if they are at most 100 |
+//!
+//! The lookup by id needs an index that begins with the id column, and an id that is a UUID, an integer or ASCII
+//! text.
 
 mod newest_records;
 pub(super) mod sample;

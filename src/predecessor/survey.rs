@@ -1,5 +1,9 @@
 //! Learns all that `compare` prints about a poller: its kind, its settings, and the differences that
 //! remain with them.
+//!
+//! A poller that deletes leaves nothing to compare. So if few records have a row, `compare` watches a table of
+//! under 1,000 rows for up to 10 s, and then takes a second sample. An empty sample shows an empty table only if
+//! every page was read.
 
 #[cfg(test)]
 mod tests;

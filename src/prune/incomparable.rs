@@ -1,4 +1,18 @@
 //! The rows that passes can no longer compare with Kafka, and that only an operator can release.
+//!
+//! # Which rows are incomparable
+//!
+//! - Its record might have expired before the first pass, an update or a rewrite, or while no pass ran for longer
+//!   than the topic's `retention.ms`. If that setting is unknown, or `retention.bytes` has removed a new record,
+//!   the event is listed instead.
+//! - Compaction might have removed its record, but nothing proves that.
+//! - Its dead letter might have expired, might be in an earlier dead-letter topic, or is in a topic that the worker
+//!   may not read.
+//! - It precedes a new topic, cluster, key, id column or format of the value, an accepted loss, or `cutover
+//!   --after-id`. An updated row can precede any change.
+//! - Its payload was blanked, and a failover can have reused its id.
+//!
+//! Only their transaction ids are stored, as ranges, which also keep the rows in between.
 
 use tokio_postgres::Client;
 

@@ -3,6 +3,25 @@
 //!
 //! A low rank alone does not show that an event is old. With a sequence, it can have committed after
 //! the delivered one. With a revision, its key can have been deleted and created again.
+//!
+//! # Late events
+//!
+//! If a row without a record precedes a delivered row of its key, compaction might have removed its record:
+//!
+//! | the row | what `recover` does |
+//! |---|---|
+//! | might be old, and a unique index covers its key and revision | omits it as `superseded` |
+//! | might be old, and a sequence is the order or there is no such index | lists it as not streamed, unless it precedes `--since` |
+//! | is new | asks whether its key was created again |
+//! | has an unknown order or cleanup policy | asks |
+//!
+//! A row might be old if the table was updated, rewritten or copied. A crash or failover can hide an update, so it
+//! counts too. A key also appears to have been created again if its revision 0 or 1 has a newer transaction id than
+//! a higher revision.
+//!
+//! A key that seems to have started again stops `recover` on every compacted topic. On any other, it does so only
+//! if another event has that key and revision, in the table or in Kafka. A record shows its revision only in a
+//! header, for which `recover` reads the whole topic.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

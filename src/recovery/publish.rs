@@ -206,7 +206,7 @@ impl Republisher {
             Some(Cause::NoSchema { table, event_id }) => {
                 let name = skips.name(table, event_id);
                 Err(Error::new(error.kind, error.diagnostic())
-                    .or_give_up("as a last resort", Destructive::SkipRows(vec![&name])))
+                    .or_give_up("or, as a last resort", Destructive::SkipRows(vec![&name])))
             }
             _ => Err(error),
         }
@@ -231,6 +231,6 @@ impl Republisher {
         let names = self.unpublishable.keys().map(String::as_str).collect();
         Err(Error::new(first.kind, problem)
             .with_hint("once the row, the limit or the schema is corrected, run this command again")
-            .or_give_up("as a last resort", Destructive::SkipRows(names)))
+            .or_give_up("or, as a last resort", Destructive::SkipRows(names)))
     }
 }

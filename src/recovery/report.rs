@@ -250,7 +250,10 @@ impl LostMessages {
             error =
                 error.with_step(step.followed_by(" to see whether streaming can resume from it"));
         }
-        error.or_give_up("to replace the slot anyway", Destructive::AbandonMessages)
+        error.or_give_up(
+            "or, to replace the slot anyway",
+            Destructive::AbandonMessages,
+        )
     }
 
     /// Returns the error with which a recovery ends although it has replaced the slot.

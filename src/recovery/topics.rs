@@ -1,4 +1,18 @@
 //! Reads the topics, and collects what their records show about the unproven events.
+//!
+//! # How far back a recovery reads
+//!
+//! A recovery normally reads only the recent part of each topic. If an old row was updated after the last
+//! watermark, its record is further back, and the row looks unpublished. Earlier updates, such as those of last
+//! month's pollers, do not matter. So it reads the whole topic if PostgreSQL's statistics count updates of the
+//! table. That count is of no use in two cases:
+//!
+//! - A crash or a failover has reset it.
+//! - The table was cut over from pollers, which have updated every row.
+//!
+//! A duplicate does more harm with `exactly_once` or a compacted topic, so there it reads the whole topic in either
+//! case. It does not if both cases apply, because such a table looks like one that is no longer updated.
+//! `--whole-topic` covers all of these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;

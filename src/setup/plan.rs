@@ -249,7 +249,7 @@ fn refuse_state(config: &Config, facts: &Facts, args: &InitOptions) -> Result<()
                 .with_step(Step::with("if it has declined,", Command::tailer("status")).followed_by(" says why")));
         }
         Some(problem @ StartProblem::SlotMissing(_)) => {
-            return Err(usage(problem).with_step(Step::new("to abandon the events that were not streamed yet instead, add --start-over --from-now").lossy()));
+            return Err(usage(problem).with_step(Step::new("or, to abandon the events that were not streamed yet, add --start-over --from-now").lossy()));
         }
         // Without its publication the slot cannot be adopted, which is reported below.
         Some(StartProblem::PositionMissing { .. })

@@ -3,6 +3,16 @@
 //! A gap in the offsets proves nothing, because transaction markers leave gaps too. Compaction removes
 //! a record only in favour of a later one with its key, and removes a key's last record only if that
 //! is a tombstone older than `delete.retention.ms`. So the other rows and records of the key decide.
+//!
+//! | the key has | the row without a record is |
+//! |---|---|
+//! | a record that is known to be newer, in the same partition | deleted |
+//! | no record, and its newest row is a tombstone older than `delete.retention.ms` | deleted |
+//! | only records that are known to be older, or no record and no tombstone that can have expired | listed as `missing` |
+//! | anything else, such as a record from a backfill | kept as incomparable |
+//!
+//! An event is known to be newer if it has a higher revision, follows within the same transaction, or has a
+//! watermark between it and the other. A sequence alone does not show commit order.
 
 use bytemuck::{Pod, Zeroable};
 

@@ -1,4 +1,8 @@
 //! Estimates how much the passes read from PostgreSQL, and decides how an operator can reduce that.
+//!
+//! A pass scans each table once, in ranges of 8 MiB. While `unverified` lists one of a table's rows, it scans that
+//! table again. It reads only the new part of each topic. `tests/it/footprint.rs` states the other costs. The note
+//! `verification_cost` assumes the tables' present size, and that a scan reads 200 MB/s.
 
 use std::time::Duration;
 
@@ -158,7 +162,7 @@ impl PassCost {
             .giving_up(
                 "gives up the older rows: recover, repair and backfill cannot publish them again",
             )
-            .followed_by("; docs/scaling.md#sizing says how to release their pages")
+            .followed_by("; docs/sizing.md says how to release their pages")
     }
 }
 

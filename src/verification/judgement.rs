@@ -3,6 +3,25 @@
 //! The comparison with Kafka gives an [`Answer`], and [`judge`] combines it with the row's standing
 //! and the topic's policy. Passes store the result, `verify` prints it, and `repair` acts on it.
 //! `prune` calls [`judge`] for each standing, and turns the results into SQL.
+//!
+//! # The decision
+//!
+//! | answer | deleted | kept as incomparable | reported |
+//! |---|---|---|---|
+//! | the record is there | always. That includes a dead letter that was found, and a difference that new headers, a new column type or a blanked payload explain | | |
+//! | it differs | with `prune.compare_values = false`, unless only the partition differs | if the format has changed since | otherwise |
+//! | it is provably absent | if a newer record or a tombstone has replaced it in a compacted topic | the same, if the topic's settings are unknown | if the record or the dead letter is missing |
+//! | we cannot tell | never | if the record is old enough to have expired, compaction is possible, or the row precedes a change | if a new row's record has left the topic early, the row is unpublishable, or an Avro schema is unknown |
+//!
+//! *Deleted* means that `prune` may delete the row once it has expired. *Reported* means that the row is kept too,
+//! `unverified` lists it, and an alert fires.
+//!
+//! The standing comes first. A parked, skipped or never streamed row is kept whatever Kafka has, and a pending one
+//! waits. A poller's mark of delivery needs no record, and a row from before a takeover is incomparable instead of
+//! missing. Compaction excuses no row that the stream might have omitted, such as one of an attached partition.
+//!
+//! A change excuses only the part of the record that it has changed: after a new header, the value must still be
+//! equal. No change clears a listed event, because the change would hide the fault for which the event was listed.
 
 use strum::VariantArray as _;
 

@@ -14,6 +14,23 @@
 //!
 //! The command `prune` does not wait for the worker. Its pass adds the rows before a confirmed
 //! watermark to the backlog.
+//!
+//! # Searching for a record
+//!
+//! A pass waits for open transactions, and starts again after a rewrite of the table. After a failed pass, the next
+//! one covers its rows too.
+//!
+//! An updated row looks new, but its record is further back. So a pass that lacks a record first looks back by
+//! twice the number of new records, and at least 1,000 for each partition. It searches the whole topic only if that
+//! fails. If no table was updated or rewritten, that search only guards against late statistics. It then takes at
+//! most ten minutes, and neither retention nor compaction of older records explains the absence. The same holds for
+//! any row that the stream shows to be new. PostgreSQL's statistics count every UPDATE alike, so the worker stores
+//! the ranges of transactions that have updated older rows. A range stays open while such updates continue. If
+//! compaction might explain an absence, the pass also reads the other rows of that key.
+//!
+//! Later passes clear a listed event if its record arrives. After a restart, the worker also searches from two
+//! hours before the oldest event was listed. They search a lost topic from its start, until the first pass after
+//! the loss is accepted.
 
 mod backlog;
 mod comparison;

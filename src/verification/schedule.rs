@@ -1,4 +1,25 @@
 //! Decides how often passes run.
+//!
+//! # When a pass is due
+//!
+//! | after | the next pass is due |
+//! |---|---|
+//! | a complete pass | after the interval |
+//! | a failed pass | after a minute, if the interval is longer |
+//! | a restart, a reconnection, a Kafka outage or a change of partition leaders | 30 minutes after the last pass, if the interval is longer |
+//! | a failover of PostgreSQL | at once |
+//! | the last event of a detached partition | at once, because such a partition is often dropped soon |
+//!
+//! A loss is most likely during a restart, an outage or a failover, so those incidents bring the next pass forward.
+//! The 30 minutes keep repeated incidents from causing constant scans. For example, with an interval of six hours,
+//! a pass at 12:00 and a restart at 12:10, the next pass is at 12:30.
+//!
+//! An incident during a pass brings the next one forward too, because the running pass might not cover its rows.
+//! Reconnecting for a large transaction or a retry of parked events is no incident.
+//!
+//! Each pass scans whole tables. So that PostgreSQL spends at most a twentieth of its time on that, passes can be
+//! later than the interval says. If the last two scans took 30 s or more, for example, passes are at least 10
+//! minutes apart. This rule never puts them more than 30 minutes apart.
 
 use std::time::{Duration, Instant};
 

@@ -8,20 +8,33 @@ use strum::VariantArray;
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::state::rows::standing::Standing;
 
-/// The result for one event, together with its reason.
+/// The result for one event, together with its reason. A variant's comment says what an operator can do, and
+/// is part of `docs/reference.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(crate) enum Verdict {
+    /// Run `repair`.
     Missing,
+    /// Remove the cause of the dead letter, and run `backfill --id` with `--include-dead-letters`.
     MissingDeadLetter,
+    /// Correct the configuration, or run `repair --different` if consumers need the changed row.
     DifferentValue,
+    /// Correct the configuration, or run `repair --different` if consumers need the changed row.
     DifferentHeaders,
+    /// Correct the configuration.
     DifferentPartition,
+    /// Check the consumers' state of that key.
     OutOfOrder,
+    /// Check whether consumers got the event. If not, run `backfill --id`.
     Retention,
+    /// Check whether consumers got the event. If not, let the application send its key's current state.
     Compaction,
+    /// Grant the Read ACL on the dead-letter topic, or run `backfill --id` with `--include-dead-letters`.
     UnseenDeadLetter,
+    /// Compare the record with the row, unless you know of the update.
     RowUpdated,
+    /// If the table has a revision for each key, name it in `order`.
     UnknownOrder,
+    /// Run `verify` again later.
     OpenTransaction,
     PartitionCountChanged,
     EarlierTopic,
@@ -30,17 +43,33 @@ pub(crate) enum Verdict {
     TypeChanged,
     HeadersChanged,
     Blanked,
+    /// Check that the worker had this configuration at the time.
     Unpublishable,
+    /// Decode that record with a consumer, and compare it with the row.
     UnknownSchema,
+    /// Check whether consumers got the event. If not, run `backfill --id`.
     Disputed,
+    /// Check that the configuration names the worker's slot.
     NotSetUp,
+    /// Run `verify` again later.
     Pending,
+    /// Remove the cause that `parked` shows, and run `parked --retry`.
     Parked,
     DeadLetter,
     Skipped,
     NotStreamed,
+    /// If consumers lack the event, run `backfill --id`.
     Pollers,
     Present,
+}
+
+/// Returns each verdict's variant, class, reason and description, for the manual.
+pub fn verdicts() -> impl Iterator<Item = (String, &'static str, Option<&'static str>, &'static str)>
+{
+    Verdict::VARIANTS.iter().map(|verdict| {
+        let (class, reason, description) = verdict.describe();
+        (format!("{verdict:?}"), class.name(), reason, description)
+    })
 }
 
 /// The verdict for a confirmed row without a record.

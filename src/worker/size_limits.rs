@@ -9,7 +9,7 @@ use super::refused::HALTED_POLL_INTERVAL;
 use crate::config::KafkaConfig;
 use crate::core::record::Unpublishable;
 use crate::core::{Step, UnpublishableEvent};
-use crate::error::{Error, poison_error};
+use crate::error::{Error, park_instead, poison_error};
 use crate::kafka::admin::cluster::current_settings;
 use crate::kafka::admin::tools;
 
@@ -26,6 +26,8 @@ pub(crate) struct Oversized {
     event: UnpublishableEvent,
     topic: String,
     bytes: usize,
+    /// Whether setting `on_poison` would end the halt. It would not if the limit on parked events is reached.
+    could_be_parked: bool,
 }
 
 impl Oversized {
@@ -33,11 +35,13 @@ impl Oversized {
         event: &UnpublishableEvent,
         topic: Option<&str>,
         bytes: usize,
+        could_be_parked: bool,
     ) -> Option<Self> {
         Some(Oversized {
             event: event.clone(),
             topic: topic?.to_owned(),
             bytes,
+            could_be_parked,
         })
     }
 
@@ -79,7 +83,12 @@ impl Oversized {
                 Step::new("then restart the worker, which cannot read the limit"),
             ],
         };
-        let mut error = poison_error(event, remedy);
+        let mut error = poison_error(
+            event,
+            remedy
+                .into_iter()
+                .chain(self.could_be_parked.then(park_instead)),
+        );
         if let Some(limit) = limit {
             error.detail[SMALL_TOPIC] = serde_json::json!({ topic: limit });
         }

@@ -28,12 +28,12 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "cargo", 1), // run by scripts/release/check-install.sh
     ("README.md", "make", 2),  // a `delivery` test runs the demo
     ("docs/benchmarks.md", "make", 1), // a shard of the long tests runs a short benchmark
+    ("docs/caveats.md", "kafka-console-consumer.sh", 1), // not tested
     ("docs/cluster-managers.md", "kubectl", 1), // not tested: it needs CloudNativePG
     ("docs/commit-markers.md", "kafka-console-consumer.sh", 2), // `faults::commit_markers` takes that page's steps
     ("docs/commit-markers.md", "kafka-get-offsets.sh", 1),
     ("docs/commit-markers.md", "kafka-transactions.sh", 2),
     ("docs/helm.md", "helm", 1), // run by scripts/release/check-deployments.sh
-    ("docs/recovery.md", "kafka-console-consumer.sh", 1), // not tested
     ("docs/setup.md", "alias", 1),
     ("docs/setup.md", "docker", 2),
     ("docs/setup.md", "kubectl", 2), // `kubectl`, `mkdir` and `stack` are run by scripts/release/check-deployments.sh
@@ -41,11 +41,12 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/setup.md", "stack", 4),
     ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/release/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
-    (TUTORIAL, "kafka-configs.sh", 2), // not tested: these need three brokers
-    (TUTORIAL, "kafka-reassign-partitions.sh", 2),
-    (TUTORIAL, "cargo", 1), // these repeat the commands of the README and of docs/setup.md
-    (TUTORIAL, "sudo", 8),
-    (TUTORIAL, "sudoedit", 1),
+    (PRODUCTION, "kafka-configs.sh", 2), // not tested: these need three brokers
+    (PRODUCTION, "kafka-reassign-partitions.sh", 2),
+    (PRODUCTION, "sudo", 7), // these repeat the commands of the README and of docs/setup.md
+    (PRODUCTION, "sudoedit", 1),
+    (TUTORIAL, "cargo", 1),
+    (TUTORIAL, "sudo", 1),
 ];
 
 /// Adds the pollers' column and 30 pending events.
@@ -55,12 +56,12 @@ const MARK: &str = "UPDATE outbox SET published_at = now() WHERE published_at IS
 /// Moves the slot and the position past the pending events.
 const MISS_EVENTS: &str = "UPDATE outbox_tailer.position SET confirmed_lsn = (pg_replication_slot_advance(slot, pg_current_wal_flush_lsn())).end_lsn";
 const TUTORIAL: &str = "docs/tutorial.md";
-/// The headings of the tutorial's two paths, of which a reader follows one.
-const NEW_SERVICE: &str = "For a new service";
-const POLLER: &str = "In place of a poller";
-/// The headings under which the tutorial's path for a poller, and the README, show `compare`.
-const BEFORE_POLLER: &str = "Before you replace a poller";
-const README_POLLER: &str = "Replacing a poller";
+const PRODUCTION: &str = "docs/production.md";
+const MIGRATION: &str = "docs/migration.md";
+/// These sections continue the tutorial, so only the tests that follow it run them.
+const COMPARE: &str = "1. Compare the records";
+const CUT_OVER: &str = "3. Cut over";
+const GRANT: &str = "5. Grant what the new settings need";
 const MARK_SENT: &str = "UPDATE outbox_event SET status = 'SENT' WHERE status = 'NEW'";
 const WRITE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
     SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n";
@@ -80,8 +81,7 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
     for page in &pages {
         let text = std::fs::read_to_string(format!("{ROOT}/{page}")).unwrap();
         let mut debezium = None;
-        // That section has its own test.
-        for part in parts_without(&text, &[NEW_SERVICE]) {
+        for part in parts_without(&text, &[COMPARE, CUT_OVER, GRANT]) {
             match part {
                 PagePart::Heading(heading) => {
                     let began = Instant::now();
@@ -106,12 +106,7 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                     if page == "docs/setup.md" {
                         assert_matches_packaged_config(&text);
                     }
-                    // The tutorial says to use the settings that `compare` has printed.
-                    let kafka = match page.as_str() {
-                        TUTORIAL => "[kafka]\npartitioner = \"crc32\"\n",
-                        _ => "[kafka]\n",
-                    };
-                    stage.write(&file, &text.replace("[kafka]\n", kafka));
+                    stage.write(&file, &text);
                 }
                 PagePart::Toml(_, text) => assert_config_loads(&text),
                 PagePart::Python(_) => {}
@@ -127,12 +122,8 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                         {
                             stage.stop(); // the page tells the reader to stop the worker
                         }
-                        let mark = match page.as_str() {
-                            TUTORIAL => MARK_SENT,
-                            _ => MARK,
-                        };
                         let mut polls =
-                            |client: &mut postgres::Client| client.batch_execute(mark).unwrap();
+                            |client: &mut postgres::Client| client.batch_execute(MARK).unwrap();
                         let mut stops = |_: &mut postgres::Client| drop(debezium.take());
                         let cues: &mut [OutputTrigger<'_>] = &mut [
                             ("still to be delivered by the pollers", &mut polls),
@@ -191,7 +182,7 @@ fn pages() -> Vec<String> {
 
 /// Returns the tutorial's first `sql` block that contains `text`.
 fn tutorial_sql(text: &str) -> String {
-    let mut parts = production::tutorial_without(&[]).into_iter();
+    let mut parts = production::page(TUTORIAL).into_iter();
     let found = parts.find_map(|part| match part {
         PagePart::Sql(sql) if sql.contains(text) => Some(sql),
         _ => None,
@@ -212,24 +203,18 @@ fn prepare_section(
     match (page, heading) {
         ("README.md", "outbox-tailer") => stage.reset("DROP ROLE shop_owner"), // the example creates it
         (TUTORIAL, "Tutorial") => stage.reset(""),
-        ("README.md", README_POLLER) => {
-            stage.reset(&tutorial_sql("CREATE TABLE"));
-            prepare_section(stage, TUTORIAL, BEFORE_POLLER, debezium);
-        }
-        (TUTORIAL, BEFORE_POLLER) => {
+        (_, COMPARE) => {
             stage.topic();
             stage.sql("ALTER TABLE outbox_event ADD status text NOT NULL DEFAULT 'NEW'");
             stage.sql(WRITE);
             stage.sql(WRITE);
             production::poll_once(&mut stage.connect(), &stage.localize("localhost:9092"));
         }
-        (TUTORIAL, POLLER) => stage.sql(WRITE),
+        (_, CUT_OVER) => stage.sql(WRITE),
         (TUTORIAL, "4. Start the worker") => stage.sql(WRITE),
         ("docs/setup.md", "Setup") => {
             stage.reset(TABLE);
             stage.sql(&tutorial_sql("CREATE ROLE"));
-            stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // the runbook's example changed it
-            stage.sql("SELECT pg_reload_conf()");
         }
         ("docs/commands.md", "check") => {
             stage.reset(TABLE);
@@ -241,7 +226,7 @@ fn prepare_section(
             stage.start_worker();
         }
         ("docs/committed-rows.md", "Rows that change before their commit") => stage.set_up(TABLE),
-        ("docs/messages.md", "Messages") => {
+        ("docs/records.md", "Records") => {
             stage.set_up(TABLE);
             stage.sql(
                 "INSERT INTO outbox (order_id, type, payload) VALUES (42, 'OrderPaid', '{\"total\": 19.90}')",
@@ -267,7 +252,7 @@ fn prepare_section(
             stage.sql("INSERT INTO outbox (order_id, type, payload) VALUES (42, 'Large', to_jsonb(repeat('x', 2000000))), (42, 'OrderPaid', '1'), (42, 'OrderSent', '2'), (43, 'Large', to_jsonb(repeat('x', 2000000)))");
             stage.wait_for_parked(4);
         }
-        ("docs/operations.md", "A lost slot") => {
+        ("docs/operations.md", "A lost slot") | ("docs/recovery.md", "Recovery") => {
             stage.set_up(TABLE);
             stage.insert(3);
             stage.sql("SELECT pg_drop_replication_slot('outbox_tailer')");
@@ -288,17 +273,17 @@ fn prepare_section(
             stage.insert(3);
             stage.backdate_watermarks();
         }
-        ("docs/commands.md", "cutover") | ("docs/migration.md", "From pollers") => {
+        ("docs/commands.md", "cutover") | (MIGRATION, "Pollers that set a timestamp") => {
             stage.reset(&format!("{TABLE}; {POLLED}"));
             stage.topic();
         }
-        ("docs/commands.md", "handback") => {
+        ("docs/commands.md", "handback") | (MIGRATION, "Back to the pollers") => {
             stage.reset(&format!("{TABLE}; {POLLED}; {MARK}"));
             stage.topic();
             stage.run("outbox-tailer cutover");
             stage.start_worker();
         }
-        ("docs/commands.md", "adopt") | ("docs/migration.md", "From Debezium") => {
+        ("docs/commands.md", "adopt") | ("docs/debezium.md", "Replacing Debezium") => {
             stage.reset(DEBEZIUM);
             stage.write(
                 "connector.json",
@@ -308,18 +293,18 @@ fn prepare_section(
             stage.sql("SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')");
             *debezium = Some(FakeDebezium::start(stage));
         }
-        ("docs/migration.md", "Back to the pollers") => stage.insert(20),
-        ("docs/migration.md", "Make the cutover permanent") => {
+        (MIGRATION, "Make the cutover permanent") => {
             stage.run("outbox-tailer cutover");
             stage.insert(1); // on an idle server the position would advance much later
             stage.wait_past_cutover();
         }
-        ("docs/migration.md", "Pollers that track the highest id") => {
+        (MIGRATION, "Pollers that track the highest id") => {
             stage.reset(TABLE);
             stage.topic();
             stage.insert(30);
         }
-        ("docs/migration.md", "To another server") | ("docs/scaling.md", "Scaling") => {
+        ("docs/handover.md", "Moving to another server")
+        | ("docs/scaling.md", "Several workers") => {
             stage.set_up(TABLE);
             stage.start_worker();
             stage.insert(3);
@@ -340,7 +325,7 @@ fn prepare_section(
             stage.sql(MISS_EVENTS);
             stage.start_worker();
         }
-        ("docs/verification.md", "An event is missing") => {
+        ("docs/verification.md", "Verification and pruning") => {
             stage.set_up(TABLE);
             stage
                 .sql("INSERT INTO outbox (order_id, type, payload) VALUES (42, 'OrderPaid', '{}')");
@@ -350,7 +335,6 @@ fn prepare_section(
         }
         ("docs/operations.md", "Operations") => stage.reset(""),
         ("docs/changes.md", "Changes to the database") => stage.reset(PARTITIONED),
-        ("docs/recovery.md", "Recovery") => stage.set_up(TABLE),
         _ => {}
     }
 }

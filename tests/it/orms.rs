@@ -276,8 +276,11 @@ fn old_payloads_are_blanked() {
         recipe.migrate(&mut shop);
         shop.assert_ledger();
         shop.wait_confirmed();
-        let verified = shop.env.run_ok(&["verify", "--json"]).json();
-        assert_eq!(verified["verdicts"]["blanked"], 5, "{verified:#}");
+        let verified = shop.env.run(&["verify", "--json"]);
+        let events = verified.json()["events"].as_array().unwrap().clone();
+        let reasons = Vec::from_iter(events.iter().map(|event| &event["reason"]));
+        assert_eq!(reasons, ["blanked"; 5], "{verified:#?}");
+        assert_eq!(verified.code, Some(6));
         worker.stop();
     }
 }

@@ -6,6 +6,7 @@ mod examples;
 mod files;
 mod monitoring;
 mod pages;
+mod reference;
 #[allow(dead_code)] // `tests/it` uses the rest
 mod rules;
 

@@ -223,6 +223,41 @@ fn links_and_file_paths_in_the_manual_resolve() {
 }
 
 #[test]
+fn the_sections_that_the_program_and_the_deployment_files_name_exist() {
+    let link = regex::Regex::new(r"(docs/[a-z-]+\.md)(?:#([a-z0-9-]+))?").unwrap();
+    let folders = ["src", "docker", "packaging", "examples", "scripts"];
+    let mut checked = 0;
+    for file in folders
+        .iter()
+        .flat_map(|it| crate::files::files_under(&root(it)))
+    {
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        for found in link.captures_iter(&text) {
+            let page = read(&found[1]);
+            let has = |place: &str| headings(&page).any(|heading| anchor(heading) == place);
+            assert!(
+                found.get(2).is_none_or(|it| has(it.as_str())),
+                "{file:?}: {}",
+                &found[0]
+            );
+            checked += 1;
+        }
+    }
+    assert!(checked > 50);
+}
+
+#[test]
+fn the_index_links_to_every_page() {
+    let index = read("docs/README.md");
+    for page in pages().iter().filter_map(|page| page.strip_prefix("docs/")) {
+        assert!(
+            page == "README.md" || index.contains(&format!("]({page})")),
+            "{page}"
+        );
+    }
+}
+
+#[test]
 fn the_cloudnative_pg_example_is_valid_yaml() {
     let text = read("examples/cloudnative-pg.yaml");
     serde_saphyr::from_str::<serde_json::Value>(&text).unwrap();
@@ -330,33 +365,6 @@ fn the_tests_that_are_named_for_the_promises_exist() {
     for test in tests {
         assert!(sources.contains(&format!("fn {test}(")), "{test}");
     }
-}
-
-#[test]
-fn the_reference_lists_every_finding() {
-    let source = read("src/check/kinds.rs");
-    let mut content =
-        "`check` reports these names, which do not change between releases.\n".to_owned();
-    for severity in ["Fault", "Warning", "Note"] {
-        let (_, rest) = source.split_once(&format!("enum {severity} {{\n")).unwrap();
-        let lines: Vec<&str> = rest.lines().take_while(|line| *line != "}").collect();
-        content += &format!("\n### {severity}s\n\n| name | meaning |\n|---|---|\n");
-        for variant in lines.chunks(2) {
-            let meaning = variant[0].trim().strip_prefix("/// ").unwrap();
-            let letters = variant[1].trim().trim_end_matches(',').chars();
-            let name: String = letters
-                .flat_map(|c| {
-                    c.is_uppercase()
-                        .then_some('_')
-                        .into_iter()
-                        .chain(c.to_lowercase())
-                })
-                .skip(1)
-                .collect();
-            content += &format!("| `{name}` | {meaning} |\n");
-        }
-    }
-    crate::rules::assert_reference("Findings", &content);
 }
 
 #[test]

@@ -34,7 +34,7 @@ defaults:
   # `postgres`, `parameters` and `serviceAccountName` in here apply to the Jobs alone.
   init:
     enabled: true # false if you run `init` yourself
-    args: [] # for every deployment, so --start-over, --accept, --accept-kafka and --accept-lost-topic are rejected
+    args: [] # for every deployment, so --start-over, --accept, --accept-kafka and --accept-lost-topic are rejected, but not --accept-differences
     backoffLimit: 3 # a configuration error is not retried
     # Limits all attempts together, including the time for publishing existing rows.
     activeDeadlineSeconds: 1800

@@ -203,7 +203,7 @@ fn refusal(slot: &str, left: Undelivered) -> Error {
         .with_step(Step::run(Command::tailer("status")).followed_by(" to see how to fix that")),
     };
     error.or_give_up(
-        "to drop the slot anyway",
+        "or, to drop the slot anyway",
         Destructive::GiveUpUndelivered(slot),
     )
 }

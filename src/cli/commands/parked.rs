@@ -224,7 +224,7 @@ async fn report_outcome(
         )
         .because("the first event of each key in the list above still cannot be published, and later ones wait behind it")
         .with_hint("fix the error that the list shows for that event, and run this command again")
-        .or_give_up("as a last resort", Destructive::GiveUpParked)),
+        .or_give_up("or, as a last resort", Destructive::GiveUpParked)),
     }
 }
 

@@ -69,7 +69,7 @@ mod tests {
         let expected = "no key 'a; run b'
   effect  the command cannot continue until this is corrected
   fix     1. if `outbox-tailer init` was interrupted, wait; it resumes
-          2. or see:
+          or see:
                outbox-tailer status
 ";
         assert_eq!(of_command(&error).to_string(), expected);

@@ -6,6 +6,25 @@
 //!
 //! The [`AcknowledgedPrefix`] exists only in memory, and is dropped whenever there is doubt. That
 //! costs duplicates, and never an event.
+//!
+//! # After a rejection
+//!
+//! A broker rejects a batch as a whole. To find the invalid event, the next sessions send one record at a time,
+//! until the last event that was in flight. Batching resumes there, or after five times `worker.window_events`
+//! records. If a batch was too large, the next session halves the batch size instead.
+//!
+//! With `at_least_once`, the next session omits the events of that transaction that precede the oldest
+//! unacknowledged one. It still stores their parked events and dead letters. Only the events in flight are
+//! duplicated. They are then sent alone, so further invalid events do not duplicate them again. PostgreSQL still
+//! sends the whole transaction to each session.
+//!
+//! The worker forgets the prefix in these cases:
+//!
+//! - The session has ended for another reason than a rejection, because the broker might then have lost records.
+//! - The worker halts or gets SIGHUP.
+//! - Another worker, a failover or an operator's decision has come in between.
+//! - The outbox tables have changed, so the earlier session might have ignored an event.
+//! - The stream's first event is from another transaction.
 
 use std::collections::BTreeMap;
 

@@ -13,6 +13,8 @@ const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Why a recovery is left to an operator.
+///
+/// The variants' comments are part of `docs/reference.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Decline {
@@ -26,15 +28,15 @@ pub enum Decline {
     Setup,
     /// The slot carries logical decoding messages, which no table holds.
     Messages,
-    /// Too many recoveries have started recently.
+    /// `recover.max_per_day` recoveries have started in the last 24 hours.
     Limit,
-    /// Something other than `prune` deletes rows, so the table might lack unpublished events.
+    /// Something other than pruning deletes rows, so the table might lack unpublished events.
     DeletedRows,
-    /// The database has lost published events, and issues their ids again.
+    /// The database might have lost published events, and can issue their ids again.
     ReusedIds,
     /// A key has several missing events whose order is unknown.
     UnknownOrder,
-    /// Neither a watermark nor the topics show which events were published.
+    /// Neither the database nor the topics show whether some events were published.
     UnknownDelivery,
 }
 

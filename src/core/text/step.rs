@@ -101,6 +101,12 @@ impl Step {
         self.role
     }
 
+    /// Returns whether the step can replace the previous ones, instead of following them. The sentence of
+    /// such a step begins with "or" or "otherwise", so that it also reads right on one line.
+    pub fn is_alternative(&self) -> bool {
+        matches!(self.text.split([' ', ',']).next(), Some("or" | "otherwise"))
+    }
+
     /// Returns whether the step gives up events, or a guarantee about them.
     pub fn gives_up(&self) -> bool {
         self.gives_up

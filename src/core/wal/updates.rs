@@ -10,6 +10,19 @@
 //!
 //! `identity` decides which key a row has, and `index` finds the row by it. `queue` stores both in a
 //! buffer of `spill`, which keeps the part beyond the memory limit in a file.
+//!
+//! # What PostgreSQL sends
+//!
+//! PostgreSQL omits unchanged TOAST values from an Update, so the waiting row supplies them. The witness record has
+//! the id of the INSERT, so that a session which applies fewer updates still recognizes the row. The INSERT also
+//! decides whether the cutover trigger has given the row to the worker.
+//!
+//! A worker applies updates whatever the publication includes today, because the WAL is decoded with the
+//! publication of its time. So `init` can switch them while the worker streams.
+//!
+//! The stream does not show an Update that the publication has excluded. But after `ALTER PUBLICATION`, PostgreSQL
+//! describes each table again. So the first transaction after a description waits until the worker has checked the
+//! publication's catalog row.
 
 pub(super) mod identity;
 mod index;

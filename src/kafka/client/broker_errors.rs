@@ -516,7 +516,7 @@ fn unverified_certificate(address: &str, reason: &str) -> ConnectionFailure {
     let description = format!(
         "could not establish a TLS connection to {address}, because its certificate is from an unknown CA, has expired, or lacks that host name ({reason})"
     );
-    let unchecked = Step::new("as a last resort, set ssl.endpoint.identification.algorithm = \"none\" in [kafka.properties]")
+    let unchecked = Step::new("or, as a last resort, set ssl.endpoint.identification.algorithm = \"none\" in [kafka.properties]")
         .giving_up("lets any holder of a certificate from that CA pose as the broker");
     Tls.with(description, "correct ssl.* in [kafka.properties], where ssl.ca.location must name the CA that signed the broker's certificate")
         .or("if that is right, use a host name that the certificate has, in kafka.brokers and the broker's advertised.listeners, or renew the certificate with this one as a subject alternative name; from OpenSSL 4.1 on, the common name does not count")

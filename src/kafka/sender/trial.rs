@@ -1,4 +1,8 @@
 //! Tries the sender against a cluster. It writes no event, and fences no producer.
+//!
+//! It connects and logs in to each leader. For a new stream, it then writes a tombstone with the key `sender-trial`
+//! to the witness topic, and repeats that while the answers are slow. Without a witness topic it writes nothing, so
+//! it misses a broker that is slow only to write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

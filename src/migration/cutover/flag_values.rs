@@ -181,7 +181,7 @@ impl<'a> FlagValues<'a> {
             .with_step(Step::with("to list them, run", Command::sql(&list)))
             .with_hint("if the pollers use that value for pending or delivered rows, specify it with --pending or --delivered")
             .with_hint(format!("set {flag} = {pending} in the rows that should be published"))
-            .with_step(Step::new(format!("to keep them and not publish them, run this command with {leave}")).lossy())
+            .with_step(Step::new(format!("or, to keep them and not publish them, run this command with {leave}")).lossy())
             .with_hint("if the pollers have given them up, consider on_poison, without which the worker halts at such an event")
     }
 

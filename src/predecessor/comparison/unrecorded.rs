@@ -2,6 +2,18 @@
 //!
 //! The poller has sent such a row to another topic, or has skipped it. A false warning would stop a
 //! takeover, so a row counts only if nothing else explains the absence of its record.
+//!
+//! These can explain it:
+//!
+//! - It is older than the sample. If a partition has earlier records too, the older half of its sample is only a
+//!   margin.
+//! - It was written or marked while the comparison was running.
+//! - A record that could not be paired might be its own. If a column sets such rows apart, a warning says that they
+//!   were not compared.
+//! - Its partition has gaps between its offsets, as after compaction. Transactions leave gaps too, and only the
+//!   DescribeConfigs ACL tells the two apart.
+//! - An open Kafka transaction hides the newest records of its partition.
+//! - No record of its topic was paired.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

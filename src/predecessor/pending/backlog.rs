@@ -3,6 +3,20 @@
 //! A cutover would hold every new event until they are delivered, and a command that publishes stored
 //! rows would publish them too late or too early. Pollers retry, so a row counts only if it is still
 //! undelivered after a watch.
+//!
+//! # Which rows are watched
+//!
+//! - A row that is older than a delivered one. A serial column decides that, or else the time at which the row was
+//!   written.
+//! - A row that was written over an hour ago, or over a day ago if that time has no zone. The time comes from
+//!   `timestamp_column`, or from a column such as `created_at`.
+//! - A row with several counted attempts, or with a value in a column that is NULL in all delivered rows, such as
+//!   `abandoned_at`.
+//! - A row with a time in the future, in a column in which no delivered row has one. The end of a lease or an
+//!   expiry does not count.
+//!
+//! A row that the poller has given up without any of these signs counts as pending. `cutover` then waits for it,
+//! and says so.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

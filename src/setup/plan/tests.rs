@@ -185,7 +185,7 @@ fn an_interrupted_setup_is_finished_or_begun_again() {
 fn a_lost_slot_is_replaced_only_on_request() {
     assert_eq!(
         refusal("", without_slot),
-        "replication slot s does not exist, but its position row does; run `outbox-tailer recover`; to abandon the events that were not streamed yet instead, add --start-over --from-now"
+        "replication slot s does not exist, but its position row does; run `outbox-tailer recover`; or, to abandon the events that were not streamed yet, add --start-over --from-now"
     );
     let plan = plan("--start-over", without_slot).unwrap();
     assert_eq!(plan.actions, [StartOver, CreateStream, RecordTopics]);

@@ -7,6 +7,35 @@
 //! The count includes rolled-back deletes, such as those with which `cutover` tests its trigger. So a cutover
 //! records the counts in its audit record, and only later deletes are evidence. That also covers the dry runs
 //! and failed runs before it.
+//!
+//! # Signs of deleted rows
+//!
+//! A recovery looks for a truncated table, for missing revisions, and at the count of deletes in PostgreSQL's
+//! statistics. The worker takes a missing revision for a deleted row, unless a delivered row skips a revision too.
+//!
+//! PostgreSQL's count does not say who has deleted, or when. So each watermark stores it, less the rows that any
+//! slot's pruning has recorded before its DELETE. The `init` or `adopt` that begins a stream stores it too, which
+//! excludes a former poller's deletes. A recovery takes the newest stored count that the position has passed. Any
+//! increase since then is a sign, because those rows might not have been streamed.
+//!
+//! PostgreSQL reports deletes up to a minute late, so a count from the minute after pruning can be too low. A
+//! recovery then also considers the earlier counts, back to one without recent pruning, and uses the highest. The
+//! count includes deletes that were rolled back, rows that moved to another partition, and each `ON CONFLICT DO
+//! NOTHING` that has lost a race.
+//!
+//! No stored count applies after a reset of the statistics, as by a crash or a failover, or after a change of the
+//! slot's tables. All deletes since the reset or the last cutover are then a sign, unless pruning could explain
+//! them, which is in any of these cases:
+//!
+//! - `prune` has run.
+//! - The installation is older than `prune.retention`.
+//! - The database has a second slot of outbox-tailer, whose worker might prune.
+//!
+//! They still count for an unpartitioned table that has just replaced the outbox, because nothing has pruned that
+//! yet.
+//!
+//! After a worker has declined for such a sign, `recover` stops even if the sign has disappeared, because a crash
+//! can erase one.
 
 use std::fmt;
 

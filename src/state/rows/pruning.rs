@@ -19,24 +19,52 @@ const WRITE: &str = "record the result of pruning";
 const REASON_CHARACTERS: usize = 450;
 
 /// Why a row is kept although it is older than the retention period.
+///
+/// The variants' comments are part of `docs/reference.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum KeepReason {
+    /// The row's table publishes to a topic that has lost events. Follow the steps that `status` prints. For a
+    /// dead-letter topic, first copy the rows that `parked` lists, because a backfill omits them.
     LostTopic,
+    /// Another slot streams the table, and has not confirmed the row. Run `status` for that slot.
     OtherSlot,
+    /// `init --from-now`, `adopt`, `accept-gap` or a cutover has left the row unpublished. Run `backfill
+    /// --not-streamed` if consumers lack it, or else `unverified --release --verdict not_streamed`.
     NotStreamed,
+    /// An operator has skipped the event, or its dead letter lacks the payload. Run `backfill --id` with
+    /// `--include-skipped` or `--include-dead-letters`, or else `unverified --release --verdict skipped`.
     Skipped,
+    /// The event is parked. Remove the cause that `parked` shows, and run `parked --retry`.
     Parked,
+    /// A poller has not published the row yet, or the row has no id.
     Undelivered,
+    /// The row has the id and key of a skipped, parked, dead-lettered or never streamed event, and might be that
+    /// event. Run `verify`, and delete the row only if it is `present` or not needed.
     RepeatedId,
+    /// Verification has found no matching record. `unverified` lists the event with its verdict.
     Unverified,
+    /// The row's record can be gone for a harmless reason, such as the topic's retention, so a loss cannot be ruled
+    /// out. If consumers have had the event, run `unverified --release --incomparable`.
     Incomparable,
+    /// Verification has not reached the row yet. Nothing needs doing.
     AwaitingVerification,
+    /// The row is a poller's, in a table partition that had rows when the worker first saw it. With `prune.verify =
+    /// false`, this applies to every such row whose record was not found. Run `verify`, and delete the rows
+    /// yourself.
     Partition,
+    /// The row is a poller's, and an update might have moved it into the row filter. That is possible if the filter
+    /// uses other columns than the key, and the table has updates or the row precedes a crash or promotion of
+    /// PostgreSQL. On a server that was ever promoted, a restart counts too. With `prune.verify = false`, this
+    /// applies to every such row whose record was not found. Run `verify`, and delete the rows yourself.
     RowFilter,
+    /// The setting `delayed` marks the row as meant for later. Delete it yourself when it is done.
     Delayed,
+    /// A foreign key references the row.
     Referenced,
+    /// PostgreSQL rejects the DELETE, for example in a trigger.
     Rejected,
+    /// Another session has locked the row, or one in the same range of pages. Nothing needs doing.
     Locked,
 }
 

@@ -180,5 +180,5 @@ fn parked(count: u64) -> Diagnostic {
     let lead = "fix the cause that `outbox-tailer parked` shows, and run";
     Diagnostic::new(counted_as(count, "event is parked", "events are parked"))
         .with_step(Step::with(lead, Command::tailer("parked --retry")))
-        .with_step(Destructive::GiveUpParked.step("as a last resort"))
+        .with_step(Destructive::GiveUpParked.step("or, as a last resort"))
 }

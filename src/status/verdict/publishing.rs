@@ -6,6 +6,7 @@ use super::headline::{Headline, StatusLevel::Waiting};
 use super::lag;
 use crate::core::Step;
 use crate::error::{COLUMN_RUNBOOK, ErrorKind, Refusal};
+use crate::output::bytes;
 use crate::state::rows::ownership::OwnershipPhase::Returned;
 use crate::status::facts::Facts;
 use crate::worker_status::{WorkerState, WorkerStatus};
@@ -95,11 +96,25 @@ pub(super) fn judge(facts: &Facts<'_>) -> Result<Headline, Box<Failure>> {
             None => return Ok(lag::judge(facts, server, &lost)),
         },
     };
-    let mut failure = Failure::delay(facts.after_recreating(obstacle), &lost);
+    let outlook = format!("{}{lost}", room_in_slot(facts));
+    let mut failure = Failure::delay(facts.after_recreating(obstacle), &outlook);
     if facts.deleted_topic.is_some() {
         failure.runbook = Some(advice::LOST_TOPIC);
     }
     Err(failure)
+}
+
+/// Says that delayed events are safe, and for how much more WAL. It is empty if the slot is unknown or lost.
+fn room_in_slot(facts: &Facts<'_>) -> String {
+    let Some(server) = facts.server().filter(|it| !it.sample.is_gone()) else {
+        return String::new();
+    };
+    let room = match server.headroom {
+        Some(0) => String::new(),
+        Some(left) => format!(", which has room for {} more WAL", bytes(left)),
+        None => ", whose WAL only the disk limits".to_owned(),
+    };
+    format!(" and wait in the replication slot{room}")
 }
 
 /// Returns the worker's status if it waits for a configured column. That is no outage.

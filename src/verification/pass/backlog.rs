@@ -1,4 +1,10 @@
 //! Divides the rows that no pass has compared into steps, which bounds the temporary files.
+//!
+//! Rows are *backlog* if they precede the first pass, or arrive with a table or partition, or if more than four
+//! million are new at once. A pass compares a larger backlog in steps of a million rows, starting with the oldest
+//! transactions, and stores its progress after each. Each step scans the table. It reads the topics from its oldest
+//! row's time. It reads from their start only if that does not find every record, and newer records only if an
+//! event is then missing.
 
 use std::collections::BTreeMap;
 

@@ -92,7 +92,8 @@ impl SessionOutcome {
         if let Unpublishable::TooLarge { bytes, limits } = event.why
             && limits.exceeded_topic_limit(bytes).is_some()
         {
-            self.oversized = Oversized::new(&event, driver.halted_topic(), bytes);
+            let could_be_parked = !driver.exceeds_quarantine(event.place);
+            self.oversized = Oversized::new(&event, driver.halted_topic(), bytes, could_be_parked);
         }
         if driver.exceeds_quarantine(event.place) {
             let raise = Step::new("raise the limit that is reached, and restart the worker");
@@ -123,7 +124,7 @@ impl SessionOutcome {
             DeliveryFault::Event(event) => {
                 if let Unpublishable::Rejected { bytes, .. } = event.why {
                     self.oversized =
-                        Oversized::new(&event, rejected_size.map(|(topic, _)| topic), bytes);
+                        Oversized::new(&event, rejected_size.map(|(topic, _)| topic), bytes, true);
                 }
                 poison_error(&event, producer.timestamp_remedy())
             }

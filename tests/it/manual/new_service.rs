@@ -1,12 +1,11 @@
 //! Follows the path of a new service. No role gets a privilege that the pages do not give it.
 
-use super::production::{assert_delivered, follow, tutorial_without};
+use super::production::{assert_delivered, follow, page};
 use super::stage::ManualEnv;
-use super::{BEFORE_POLLER, POLLER, README_POLLER, WRITE, prepare_section};
-use crate::support::blocks::{PagePart, parts_without};
+use super::{PRODUCTION, TUTORIAL, WRITE, prepare_section};
+use crate::support::blocks::PagePart;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
-use crate::support::servers::ROOT;
 
 const AS_OWNER: &str =
     "env OUTBOX_TAILER_DATABASE_URL=postgres://shop_owner:secret@localhost:5432/shop";
@@ -42,7 +41,10 @@ fn assert_can_be_operated(stage: &mut ManualEnv, config: &toml::Table) {
 #[apply(test)]
 fn the_tutorial_leads_a_new_service_to_a_pruning_worker_and_a_backfill() {
     let mut stage = ManualEnv::new();
-    let config = follow(&mut stage, tutorial_without(&[BEFORE_POLLER, POLLER]));
+    let config = follow(
+        &mut stage,
+        [TUTORIAL, PRODUCTION].into_iter().flat_map(page).collect(),
+    );
     assert_can_be_operated(&mut stage, &config);
 }
 
@@ -51,10 +53,10 @@ fn the_tutorial_leads_a_new_service_to_a_pruning_worker_and_a_backfill() {
 fn the_tutorial_continues_the_example_of_the_readme() {
     let mut stage = ManualEnv::new();
     prepare_section(&mut stage, "README.md", "outbox-tailer", &mut None);
-    let readme = std::fs::read_to_string(format!("{ROOT}/README.md")).unwrap();
-    follow(&mut stage, parts_without(&readme, &[README_POLLER]));
-    let steps = tutorial_without(&[BEFORE_POLLER, POLLER])
+    follow(&mut stage, page("README.md"));
+    let steps = [TUTORIAL, PRODUCTION]
         .into_iter()
+        .flat_map(page)
         .skip_while(|part| !matches!(part, PagePart::Heading(heading) if heading == "Install"));
     let config = follow(&mut stage, steps.collect());
     assert_can_be_operated(&mut stage, &config);

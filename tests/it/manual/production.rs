@@ -1,4 +1,4 @@
-//! Follows the tutorial to its end, and then the Helm page's continuation. The configurations come from the pages.
+//! Replaces a poller as the manual does, goes to production, and then follows the Helm page's continuation. The configurations come from the pages.
 //! `scripts/release/check-service.sh` follows the same steps under systemd.
 
 use std::collections::BTreeMap;
@@ -11,8 +11,10 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::{Value, json};
 
 use super::stage::ManualEnv;
-use super::{MARK_SENT, NEW_SERVICE, TUTORIAL, WRITE, prepare_section, psql};
-use crate::support::blocks::{PagePart, parts_without};
+use super::{
+    COMPARE, CUT_OVER, MARK_SENT, MIGRATION, PRODUCTION, TUTORIAL, WRITE, prepare_section, psql,
+};
+use crate::support::blocks::{PagePart, parts};
 use crate::support::eventually;
 use crate::support::helm::{Pod, example, object, render};
 use crate::support::oracle::Topic;
@@ -66,12 +68,38 @@ pub(super) fn assert_delivered(stage: &ManualEnv) {
     }
 }
 
-/// Returns the parts of the tutorial, without the path that has these headings.
-pub(super) fn tutorial_without(path: &[&str]) -> Vec<PagePart> {
-    parts_without(
-        &std::fs::read_to_string(format!("{ROOT}/{TUTORIAL}")).unwrap(),
-        path,
-    )
+pub(super) fn page(name: &str) -> Vec<PagePart> {
+    parts(&std::fs::read_to_string(format!("{ROOT}/{name}")).unwrap())
+}
+
+/// Returns the parts of a page from this heading to the next.
+fn section(name: &str, heading: &str) -> Vec<PagePart> {
+    let mut parts = page(name);
+    let mut is_inside = false;
+    parts.retain(|part| {
+        if let PagePart::Heading(found) = part {
+            is_inside = found == heading;
+        }
+        is_inside
+    });
+    assert!(!parts.is_empty(), "{name} has no section {heading}");
+    parts
+}
+
+/// Returns the way from a poller to production, which alternates between two pages.
+fn takeover() -> Vec<PagePart> {
+    let sections = [
+        (TUTORIAL, "Tutorial"),
+        (MIGRATION, COMPARE),
+        (TUTORIAL, "1. Prepare PostgreSQL"),
+        (TUTORIAL, "2. Configure"),
+        (MIGRATION, CUT_OVER),
+        (TUTORIAL, "4. Start the worker"),
+    ];
+    let parts = sections
+        .into_iter()
+        .flat_map(|(name, heading)| section(name, heading));
+    parts.chain(page(PRODUCTION)).collect()
 }
 
 /// Runs all that needs no `sudo`, stops the worker, and returns the last configuration.
@@ -118,9 +146,9 @@ pub(super) fn follow(stage: &mut ManualEnv, parts: Vec<PagePart>) -> toml::Table
 #[apply(test)]
 fn the_tutorial_leads_to_production_on_hosts_and_then_with_the_chart() {
     let mut stage = ManualEnv::new();
-    let config = follow(&mut stage, tutorial_without(&[NEW_SERVICE]));
+    let config = follow(&mut stage, takeover());
 
-    // Step 6 on two hosts.
+    // The workers of both hosts.
     let config = config.to_string().replace("0.0.0.0:9464", "127.0.0.1:0");
     let config = stage.localize(&config);
     let file = servers::folder("production").join("outbox-tailer.toml");

@@ -136,6 +136,8 @@ impl ManualEnv {
             "DROP DATABASE IF EXISTS shop WITH (FORCE)",
             "DROP ROLE IF EXISTS tailer",
             "CREATE DATABASE shop",
+            "ALTER SYSTEM RESET max_slot_wal_keep_size",
+            "SELECT pg_reload_conf()",
         ];
         for sql in anew {
             server.batch_execute(sql).unwrap();

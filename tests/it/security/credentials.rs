@@ -155,7 +155,7 @@ fn the_rds_recipe_gets_a_token_for_each_connection() {
     );
     std::fs::write(folder.join("aws"), script).unwrap();
     std::fs::set_permissions(folder.join("aws"), PermissionsExt::from_mode(0o755)).unwrap();
-    let command = recipe("docs/setup.md", "password_command", "aws rds");
+    let command = recipe("docs/logins.md", "password_command", "aws rds");
     leases.configure(&format!("user_file = 'DIR/user'\n{command}"));
     let env = &mut leases.env;
     let path = format!("{}:/usr/bin:/bin", folder.display());

@@ -588,7 +588,7 @@ fn the_msk_recipe_has_a_fixed_session_name() {
     env.configure(
         set()
             .properties("'security.protocol' = 'SASL_PLAINTEXT'")
-            .kafka(recipe("docs/setup.md", "oauth_token_command", "aws_msk")),
+            .kafka(recipe("docs/logins.md", "oauth_token_command", "aws_msk")),
     );
     let path = std::env::var("PATH").unwrap();
     let variables = [("PYTHONPATH", folder.to_str().unwrap()), ("PATH", &path)];
