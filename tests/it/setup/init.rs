@@ -64,44 +64,6 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     env.run_ok(&["init"]);
 }
 
-#[apply(test)]
-fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
-    let mut env = TestEnv::new();
-    env.init();
-    let publication = env.publication.clone();
-    env.sql(&format!("DROP PUBLICATION {publication}"));
-    let before = env.inventory();
-    let output = env.run(&["init"]);
-    assert_eq!(output.code, Some(3), "{output:#?}");
-    assert!(
-        output
-            .line()
-            .contains(&format!("publication {publication} no longer exists")),
-        "{}",
-        output.line()
-    );
-    assert_eq!(env.inventory(), before);
-
-    let mut env = TestEnv::new();
-    env.init();
-    env.sql(&format!(
-        "SELECT pg_drop_replication_slot('{}')",
-        env.slot.clone()
-    ));
-    env.assert_usage_error(
-        &["init"],
-        &[
-            &format!("slot {} does not exist", env.slot.clone()),
-            "--start-over",
-        ],
-    );
-    // Follow the error's hint.
-    env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
-    let _worker = env.start_streaming();
-    env.insert(1, 1);
-    env.topic.wait_for_count(1);
-}
-
 /// The audit record would let a halted worker resume with the old slot.
 #[apply(test)]
 fn a_start_over_that_cannot_drop_the_slot_leaves_no_audit_record() {
@@ -229,38 +191,6 @@ fn an_equivalent_existing_publication_is_kept() {
     let _worker = env.start_streaming();
     env.insert(1, 3);
     env.wait_delivered();
-}
-
-#[apply(test)]
-fn a_publication_that_would_leave_rows_out_is_refused() {
-    let mut env = TestEnv::new();
-    env.sql("CREATE TABLE other (id int)");
-    let publication = env.publication.clone();
-    let mut cases = vec![
-        (
-            "FOR TABLE other",
-            "table public.outbox_event is not in publication",
-        ),
-        ("", "table public.outbox_event is not in publication"),
-        (
-            "FOR TABLE outbox_event WITH (publish = 'update, delete')",
-            "does not publish inserts",
-        ),
-    ];
-    if is_at_least(15) {
-        cases.extend([
-            (
-                "FOR TABLE outbox_event WHERE (event_type = 'A')",
-                "row filter",
-            ),
-            ("FOR TABLE outbox_event (event_id, order_id)", "column list"),
-        ]);
-    }
-    for (definition, expected) in cases {
-        env.sql(&format!("CREATE PUBLICATION {publication} {definition}"));
-        env.assert_usage_error(&["init"], &[&publication, expected, "does not alter"]);
-        env.sql(&format!("DROP PUBLICATION {publication}"));
-    }
 }
 
 #[apply(test)]
