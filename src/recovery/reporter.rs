@@ -3,10 +3,7 @@
 //! For `status`, a session of its own holds a lock that names the slot, and keeps the progress in its
 //! `application_name`. Every role can read that (`pg_stat_get_activity` in pgstatfuncs.c). Nothing is
 //! stored, so a recovery that was killed leaves nothing behind.
-//!
-//! For its progress, a recovery opens one more SQL session. That session holds an advisory lock which names the
-//! slot, and keeps the phase and the count in its `application_name`, which every role can read. Nothing is stored.
-//! If the session cannot be opened, the recovery logs a warning and continues.
+//! If that session cannot be opened, the recovery logs a warning and continues.
 
 use std::time::Duration;
 

@@ -4,19 +4,11 @@
 //! therefore stores all 64 bits when it first sees the row: see [`catalog`]. The rows of the worker's own
 //! tables have [columns](super::dating) for that.
 //!
-//! # How a record is dated
+//! Many decisions ask whether an outbox row is older than a cutover, a skip or a change to its table. The outbox
+//! row is taken to be from the last 2^32 transactions, so its own `xmin` is enough.
 //!
-//! Many decisions ask whether a row is older than a record, such as a cutover, a skip or a change to the table.
-//! Both have an `xmin` of 32 bits. An outbox row is taken to be from the last 2^32 transactions. A record can be
-//! years old, so it needs all 64 bits:
-//!
-//! | record | where they are |
-//! |---|---|
-//! | a row of the worker's own tables | in its columns, which `state/dating` reads |
-//! | a catalog row | in the table `catalog_writer`, which the worker fills within an hour, and which `state/chronology` reads |
-//!
-//! A dump can move these to a server whose transaction ids mean something else. So a stored id counts only while
-//! its row has the `xmin` that it was written with.
+//! A dump can move a stored id to a server whose transaction ids mean something else. So it counts only while its
+//! row has the `xmin` that it was written with.
 
 pub(crate) mod catalog;
 

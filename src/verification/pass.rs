@@ -15,10 +15,9 @@
 //! The command `prune` does not wait for the worker. Its pass adds the rows before a confirmed
 //! watermark to the backlog.
 //!
-//! # Searching for a record
+//! A pass starts again after a rewrite of the table. After a failed pass, the next one covers its rows too.
 //!
-//! A pass waits for open transactions, and starts again after a rewrite of the table. After a failed pass, the next
-//! one covers its rows too.
+//! # Searching for a record
 //!
 //! An updated row looks new, but its record is further back. So a pass that lacks a record first looks back by
 //! twice the number of new records, and at least 1,000 for each partition. It searches the whole topic only if that

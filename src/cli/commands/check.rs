@@ -111,7 +111,7 @@ async fn preview_init(ctx: &Context<'_>) -> Result<Vec<Error>> {
     init::plan(ctx, &options).await.map(|_| Vec::new())
 }
 
-/// Works like [`check`] without any connection, and also prints the settings.
+/// Works like [`check()`] without any connection, and also prints the settings.
 pub(crate) fn check_offline(
     file: Option<&Path>,
     flags: &Overrides,

@@ -4,10 +4,9 @@
 //! Many values look like an id: a revision, an amount, another producer's id, or the id of the event
 //! that caused this one. Each topic therefore gets one [`IdLocation`], the one that most payloads confirm.
 //!
-//! `compare` pairs a record with the row whose id it has in a header, its key or a top-level JSON member. Only one
-//! of those places counts in each topic, because other records can refer to an event by its id. A short id, such as
-//! a serial number, can occur by chance, so payloads or keys must agree too. A record without an id needs a payload
-//! that is unique in the sample. A key alone never pairs a record.
+//! That can be a header, the key or a top-level JSON member. A short id, such as a serial number, can occur by
+//! chance, so payloads or keys must agree too. A record without an id needs a payload that is unique in the
+//! sample. A key alone never pairs a record.
 //!
 //! Records that could not be paired show only the partitioner and the names of their headers.
 

@@ -2,7 +2,7 @@
 //!
 //! A row is proven when both conditions hold:
 //!
-//! - **The stream must have included the row.** Its [`Standing`] says so, it matches a row filter, and
+//! - **The stream must have included the row.** Its [standing](super::standing::Standing) says so, it matches a row filter, and
 //!   it is not in a partition that already had rows when the worker first saw it. `xmin` cannot
 //!   show this, because an UPDATE or a rewriting ALTER gives an old row a new one.
 //! - **Its transaction ended before a watermark that the slot has confirmed** (see

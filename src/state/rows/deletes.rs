@@ -13,15 +13,12 @@
 //! A recovery looks for a truncated table, for missing revisions, and at the count of deletes in PostgreSQL's
 //! statistics. The worker takes a missing revision for a deleted row, unless a delivered row skips a revision too.
 //!
-//! PostgreSQL's count does not say who has deleted, or when. So each watermark stores it, less the rows that any
-//! slot's pruning has recorded before its DELETE. The `init` or `adopt` that begins a stream stores it too, which
-//! excludes a former poller's deletes. A recovery takes the newest stored count that the position has passed. Any
-//! increase since then is a sign, because those rows might not have been streamed.
+//! The `init` or `adopt` that begins a stream stores the count too, which excludes a former poller's deletes.
 //!
 //! PostgreSQL reports deletes up to a minute late, so a count from the minute after pruning can be too low. A
 //! recovery then also considers the earlier counts, back to one without recent pruning, and uses the highest. The
-//! count includes deletes that were rolled back, rows that moved to another partition, and each `ON CONFLICT DO
-//! NOTHING` that has lost a race.
+//! count also includes rows that moved to another partition, and each `ON CONFLICT DO NOTHING`
+//! that has lost a race.
 //!
 //! No stored count applies after a reset of the statistics, as by a crash or a failover, or after a change of the
 //! slot's tables. All deletes since the reset or the last cutover are then a sign, unless pruning could explain

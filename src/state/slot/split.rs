@@ -169,7 +169,7 @@ impl Split<'_> {
     }
 
     /// Deletes the copy's entries in `outbox_tailer.not_streamed` for a table, except those with the
-    /// id and key of one in `owed`, a query for [`not_streamed::entry`]. Returns their number.
+    /// id and key of one in `owed`, a query for `not_streamed::entry`. Returns their number.
     pub(crate) async fn forget_delivered(
         &self,
         client: &impl Query,
