@@ -851,12 +851,13 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
     let skip = format!("outbox-tailer skip {id}");
     env.wait_refusal_recorded();
     let found = findings(&env, &[]);
+    let halt = found.iter().find(|found| found["name"] == "poison");
+    let steps = &halt.expect("check reports the halt")["steps"];
     assert!(
-        found
-            .iter()
-            .any(|found| found["steps"][1]["command"] == skip),
-        "{found:#?}"
+        steps[1]["text"].to_string().contains("on_poison"),
+        "{steps:#}"
     );
+    assert_eq!(steps[2]["command"], skip, "{steps:#}");
     assert_topic_is_consistent(&mut env);
     assert_eq!(
         env.topic.read().len(),
