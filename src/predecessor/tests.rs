@@ -369,6 +369,16 @@ fn what_the_sample_cannot_decide_is_a_comment() {
 }
 
 #[test]
+fn a_constant_is_never_suggested_for_the_id() {
+    let mut takeover = Takeover::new("")
+        .set("spare", |_| "1".into())
+        .publish(|row| row.record("order_id", &[("id", "spare")]));
+    takeover.records.truncate(1);
+    takeover.assert_says(r#"header "id" differs"#);
+    assert!(!takeover.report(DRY_RUN).contains("value = "));
+}
+
+#[test]
 fn the_pollers_timestamp_is_never_suggested() {
     let takeover =
         Takeover::new("").publish(|row| row.record("order_id", &[("sent", "published_at")]));

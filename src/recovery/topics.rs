@@ -3,7 +3,7 @@
 //! # How far back a recovery reads
 //!
 //! A recovery normally reads only the recent part of each topic. If an old row was updated after the last
-//! watermark, its record is further back, and the row looks unpublished. Earlier updates, such as those of last
+//! watermark, its record is further back, and the row seems unpublished. Earlier updates, such as those of last
 //! month's pollers, do not matter. So it reads the whole topic if PostgreSQL's statistics count updates of the
 //! table. That count is of no use in two cases:
 //!
@@ -11,7 +11,7 @@
 //! - The table was cut over from pollers, which have updated every row.
 //!
 //! A duplicate does more harm with `exactly_once` or a compacted topic, so there it reads the whole topic in either
-//! case. It does not if both cases apply, because such a table looks like one that is no longer updated.
+//! case. It does not if both cases apply, because such a table resembles one that is no longer updated.
 //! `--whole-topic` covers all of these.
 
 use std::collections::{BTreeMap, BTreeSet};

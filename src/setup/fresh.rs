@@ -62,7 +62,7 @@ pub(super) async fn create(
     created
 }
 
-/// Deletes what a setup has left that was interrupted before it had created the slot.
+/// Deletes the state of a setup that was interrupted before it had created the slot.
 pub(super) async fn forget_unfinished(ctx: &Context<'_>) -> Result<()> {
     outln!("an earlier init did not finish; starting again");
     let slot = ctx.slot_name();

@@ -19,7 +19,7 @@
 //!
 //! # Searching for a record
 //!
-//! An updated row looks new, but its record is further back. So a pass that lacks a record first looks back by
+//! An updated row seems new, but its record is further back. So a pass that lacks a record first looks back by
 //! twice the number of new records, and at least 1,000 for each partition. It searches the whole topic only if that
 //! fails. If no table was updated or rewritten, that search only guards against late statistics. It then takes at
 //! most ten minutes, and neither retention nor compaction of older records explains the absence. The same holds for

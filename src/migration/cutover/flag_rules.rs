@@ -71,7 +71,7 @@ pub(super) fn refuse_previous_flag(options: Option<&str>) -> Result<()> {
     match options {
         Some(options) => Err(Error::usage(format!("the previous cutover used {options}"))
             .with_hint("pass these options again, or --no-flag if the pollers now select rows by the timestamp column")
-            .with_hint("or, if that column and the pollers are gone for good, add --for-good instead")),
+            .with_hint("or, if that column and the pollers are gone for good, run this command with only --for-good, after which no handback is possible")),
         None => Ok(()),
     }
 }

@@ -13,7 +13,7 @@ use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema::SlotRows;
 use crate::state::slot::position;
 
-/// What decides whether a complete cutover can be made permanent.
+/// The facts that decide whether a complete cutover can be made permanent.
 struct Facts {
     active_pid: Option<i32>,
     position: Lsn,

@@ -11,7 +11,7 @@
 //! - A record that could not be paired might be its own. If a column sets such rows apart, a warning says that they
 //!   were not compared.
 //! - Its partition has gaps between its offsets, as after compaction. Transactions leave gaps too, and only the
-//!   DescribeConfigs ACL tells the two apart.
+//!   DescribeConfigs ACL distinguishes the two.
 //! - An open Kafka transaction hides the newest records of its partition.
 //! - No record of its topic was paired.
 

@@ -95,10 +95,12 @@ struct BacklogQuery {
 }
 
 impl BacklogRequest<'_> {
-    /// Reads all undelivered rows.
+    /// Reads all undelivered rows. It counts those that remain after the watch, because its callers sample the
+    /// delivered rows afterwards.
     pub(crate) async fn read_all(&self, config: &Config, client: &Client) -> Result<Backlog> {
         let query = self.query(config, client, String::new()).await?;
-        self.watch(client, query, Duration::MAX).await
+        let (_, backlog) = self.watch(client, query, Duration::MAX).await?;
+        Ok(backlog)
     }
 
     /// Reads all undelivered rows if that is quick, and otherwise some from all parts of the table.
@@ -108,7 +110,9 @@ impl BacklogRequest<'_> {
         client.script(READ_TABLE, "SET jit = off").await?;
         let pages = table_sample::clause(client, self.table, PAGES).await?;
         let query = self.query(config, client, pages).await?;
-        self.watch(client, query, WATCH_TIME).await
+        // The delivered rows were sampled before, so those that the poller delivers meanwhile still count.
+        let (rows, backlog) = self.watch(client, query, WATCH_TIME).await?;
+        Ok(Backlog { rows, ..backlog })
     }
 
     /// Learns from the delivered rows in `pages` which undelivered ones should be watched.
@@ -209,16 +213,18 @@ impl BacklogRequest<'_> {
 
     /// Runs the query until the poller delivers none of its suspects any more. If it still does at
     /// `limit`, they are merely pending.
+    /// Returns the number of undelivered rows before the watch, and the backlog after it.
     async fn watch(
         &self,
         client: &Client,
         mut query: BacklogQuery,
         limit: Duration,
-    ) -> Result<Backlog> {
+    ) -> Result<(usize, Backlog)> {
         let mut began = Instant::now();
         let mut backlog = query.run(client).await?;
+        let rows_before = backlog.rows;
         let Poller::Running(quiet) = self.poller else {
-            return Ok(backlog);
+            return Ok((rows_before, backlog));
         };
         let (mut watch, mut idle) = (Waiter::new(limit), Waiter::new(quiet));
         let all = backlog.stuck() as u64;
@@ -242,7 +248,7 @@ impl BacklogRequest<'_> {
             }
             backlog = later;
         }
-        Ok(backlog)
+        Ok((rows_before, backlog))
     }
 }
 
@@ -295,9 +301,7 @@ impl Backlog {
     }
 
     /// Takes the rows that were not stuck in `earlier` for pending, because they were not watched.
-    /// Those that were delivered meanwhile still count.
     fn among(mut self, earlier: &Backlog) -> Self {
-        self.rows = earlier.rows;
         let watched = BTreeSet::from_iter(earlier.stuck_ids());
         self.passed_over.retain(|id| watched.contains(id));
         self.due_later.retain(|id| watched.contains(id));

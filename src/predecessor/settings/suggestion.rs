@@ -351,7 +351,12 @@ impl<'a> SectionSearch<'a> {
                 header.column().map_or("", |column| &column.0[0])
             });
         }
+        let is_id = name == self.changes.id_header.as_ref().unwrap_or(&config.id_header);
         let obstacle = if !self.header_varies(name) {
+            // A constant would give every event the same id.
+            if is_id {
+                return;
+            }
             let [value] = self.pairs[0].0.header(name)[..] else {
                 return;
             };
@@ -369,7 +374,7 @@ impl<'a> SectionSearch<'a> {
             return;
         } else if options.len() > 1 {
             "fits several columns"
-        } else if name == self.changes.id_header.as_ref().unwrap_or(&config.id_header) {
+        } else if is_id {
             "does not hold the configured id, so first give id_header another name"
         } else if name == ORDER_HEADER && config.order.is_none() && !self.increases(name) {
             "would also set the order of a key's rows, on which recover relies"

@@ -317,7 +317,7 @@ fn an_earlier_flag_must_be_repeated_or_declined() {
         assert_eq!(
             case("").refusals(),
             [
-                "the previous cutover used --flag status --pending NEW --delivered SENT; pass these options again, or --no-flag if the pollers now select rows by the timestamp column; or, if that column and the pollers are gone for good, add --for-good instead"
+                "the previous cutover used --flag status --pending NEW --delivered SENT; pass these options again, or --no-flag if the pollers now select rows by the timestamp column; or, if that column and the pollers are gone for good, run this command with only --for-good, after which no handback is possible"
             ]
         );
         assert!(case(STATUS).plan().actions.contains(&CreateTrigger));

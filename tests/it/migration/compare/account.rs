@@ -187,11 +187,9 @@ fn a_row_that_the_poller_retries_in_time_is_only_pending() {
     assert!(reported.any(|line| line.starts_with("watching 1 pending event")));
     shop.poller = PLAIN;
     shop.deliver(0);
-    assert!(
-        waits.wait().unwrap().success(),
-        "{:#?}",
-        Vec::from_iter(reported)
-    );
+    let reported = Vec::from_iter(reported).join("\n");
+    assert!(waits.wait().unwrap().success(), "{reported}");
+    assert!(reported.contains("read 20 rows"), "{reported}");
 }
 
 #[apply(test)]
