@@ -1,9 +1,10 @@
 //! Generates the tables of `docs/reference.md` and `docs/json.md` from the program. With
 //! `OUTBOX_WRITE_PAGES=1`, these tests write them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use outbox_tailer::internal::verdicts;
+use serde_json::Value;
 
 use crate::files::{read, root};
 use crate::rules::assert_reference;
@@ -107,25 +108,61 @@ fn the_reference_has_the_names_and_meanings_of_the_program() {
     }
 }
 
+/// Returns the path and the type of each value, as the snapshot writes them.
+fn leaves(path: &str, value: &Value) -> Vec<(String, &'static str)> {
+    let kind = match value {
+        Value::Object(members) => {
+            let below = |(key, member)| leaves(&format!("{path} {key}"), member);
+            return members.iter().flat_map(below).collect();
+        }
+        Value::Array(elements) if !elements.is_empty() => {
+            let below = |element| leaves(&format!("{path} []"), element);
+            return elements.iter().flat_map(below).collect();
+        }
+        Value::Array(_) => "list",
+        Value::Null => "null",
+        Value::Bool(_) => "true or false",
+        Value::Number(_) => "number",
+        Value::String(_) => "text",
+    };
+    vec![(path.to_owned(), kind)]
+}
+
 /// `tests/it/compat/surface.rs` compares that snapshot with the output of real commands.
 #[test]
 fn the_json_page_has_the_keys_and_types_of_the_snapshot() {
     let snapshot = read("tests/compat/surface/documents.txt");
-    let mut documents: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+    let mut documents: BTreeMap<_, BTreeMap<_, BTreeSet<_>>> = BTreeMap::new();
     for (path, kind) in snapshot.lines().filter_map(|line| line.split_once(": ")) {
         let (document, key) = path.split_once(' ').unwrap_or((path, "."));
         let key = key.replace(" []", "[]").replace(' ', ".");
-        let keys = documents.entry(document).or_default();
-        keys.entry(key).or_default().push(kind);
+        // The names of the test's second topic and of its headers are not the program's.
+        let key = key.replace("{name}.refunds", "{name}");
+        let is_header = key.starts_with("headers.");
+        let key = if is_header { "headers.{name}" } else { &key };
+        // `worker` repeats `/status.json`.
+        if document != "status" || !key.starts_with("worker.") {
+            let keys = documents.entry(document).or_default();
+            keys.entry(key.to_owned()).or_default().insert(kind);
+        }
     }
     // Stored state describes the witness record.
     documents.remove("witness");
     let page = read("docs/json.md");
     let mut wanted = page.split("\n## ").next().unwrap().to_owned();
     for (document, keys) in documents {
-        wanted += &format!("\n## {document}\n\n| key | type |\n|---|---|\n");
+        let heading = format!("\n## {document}\n");
+        let (_, section) = page.split_once(&heading).expect(document);
+        let (introduction, _) = section.split_once("| key | type |").unwrap();
+        let example = introduction.split("```").nth(1).expect(document);
+        let example = example.strip_prefix("json").unwrap().parse().unwrap();
+        for (key, kind) in leaves(document, &example) {
+            let line = format!("{key}: {kind}");
+            assert!(snapshot.lines().any(|known| known == line), "{line}");
+        }
+        wanted += &format!("{heading}{introduction}| key | type |\n|---|---|\n");
         for (key, kinds) in keys {
-            wanted += &format!("| `{key}` | {} |\n", kinds.join(", or "));
+            wanted += &format!("| `{key}` | {} |\n", Vec::from_iter(kinds).join(", or "));
         }
     }
     if std::env::var_os("OUTBOX_WRITE_PAGES").is_some() {

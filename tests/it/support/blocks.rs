@@ -44,7 +44,7 @@ pub fn parts(page: &str) -> Vec<PagePart> {
                 "sh" => PagePart::NotRun(block),
                 "yaml" => PagePart::Yaml(block.join("\n")),
                 "python" => PagePart::Python(block.join("\n")),
-                "text" | "mermaid" => continue,
+                "text" | "json" | "mermaid" => continue,
                 other => panic!("a block of {other:?}, which this test does not know: {block:#?}"),
             });
             text.clear();

@@ -311,11 +311,11 @@ impl TestEnv {
         self.write_config();
     }
 
-    /// Creates a role with the worker privileges from docs/setup.md, configures the worker to use
-    /// it, and returns its name.
+    /// Creates a role with the worker privileges from docs/stored-state.md, configures the worker
+    /// to use it, and returns its name.
     pub fn log_in_as_tailer(&mut self) -> String {
         let role = format!("tailer_{}", self.database);
-        let manual = include_str!("../../../docs/setup.md");
+        let manual = include_str!("../../../docs/stored-state.md");
         let (_, section) = manual.split_once("### Worker privileges").unwrap();
         let grants = section.split("```").nth(1).unwrap();
         let grants = grants
