@@ -247,6 +247,14 @@ struct Oracle {
     must_not_advance: bool,
 }
 
+impl Oracle {
+    /// Returns whether a worker has got another history of the database than the one that was published.
+    fn has_two_histories(&self) -> bool {
+        use ExternalChange::{Clone, Fork, Restore};
+        matches!(self.foreign, Some(Clone | Fork | Restore))
+    }
+}
+
 pub struct World {
     env: Env,
     workers: Vec<Worker>,
@@ -416,11 +424,11 @@ impl Env {
             assert!(
                 self.oracle.acked.contains(&id)
                     || waits.contains(&id)
-                    || self.oracle.foreign.is_some(),
+                    || self.oracle.has_two_histories(),
                 "position {to} is persisted, event {id} before it is not acknowledged"
             );
             // With `exactly_once`, a failover can lose the entry of a dead letter.
-            if !self.settings.exactly_once {
+            if !(self.settings.exactly_once && self.oracle.promoted) {
                 repeats::check_stored(event, &asides, &self.broker);
             }
         }
@@ -530,6 +538,7 @@ impl Env {
     /// Checks that the topic has only committed events, and each key's events in commit order.
     fn check_topic(&mut self) {
         self.oracle.acked.extend(self.broker.acked.drain(..));
+        let has_two_histories = self.oracle.has_two_histories();
         for (partition, checked_offsets) in self
             .broker
             .partitions
@@ -559,14 +568,14 @@ impl Env {
                 assert!(
                     is_new
                         || !self.settings.exactly_once
-                        || self.oracle.foreign.is_some()
+                        || has_two_histories
                         || self.oracle.torn
                         || self.oracle.parked.contains(id)
                         || (self.automatic.as_ref())
                             .is_some_and(|all| all.may_repeat(*id, self.oracle.promoted)),
                     "event {id} is duplicated"
                 );
-                if !is_new || self.oracle.foreign.is_some() || event.is_dead_letter() {
+                if !is_new || has_two_histories || event.is_dead_letter() {
                     continue;
                 }
                 let order = self.oracle.order.get(key).map_or(&[][..], Vec::as_slice);
