@@ -56,6 +56,8 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
     }
     let config = &tables::expand(client, config, Scope::Streamed).await?;
     let name = &config.postgres.slot;
+    // A recovery that ends during these reads leaves a lost slot in them, so look before and after.
+    let earlier_recovery = running_recovery(client, name).await?;
     let sample = slot::read(client, name).await?;
     let mut snapshot = StateSnapshot::of(client, config, None).await?;
     // Only the witness shows whether a slot that is ahead of the position row is a gap. A running
@@ -112,6 +114,7 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
     let is_streaming = sample.is_active() && refusal.is_none();
     let recovery = running_recovery(client, name)
         .await?
+        .or(earlier_recovery)
         .filter(|progress| !is_streaming || progress.phase != RecoveryPhase::Check);
     let oldest = |found: Result<Vec<OpenTransaction>>| found.ok()?.into_iter().next();
     let blocking = match sample.slot.as_ref().and_then(|slot| slot.active_pid) {

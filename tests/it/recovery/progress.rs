@@ -54,6 +54,37 @@ fn another_role_sees_the_progress_of_the_command_until_that_is_killed() {
     wait_until_refused(&env);
 }
 
+/// `status` would otherwise combine the lost slot from its first query with the absent recovery from a later one.
+#[apply(test)]
+fn a_recovery_that_ends_while_status_reads_is_not_advised_again() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the recovery is simulated");
+    env.exempt(POSITIONS, "the slot is dropped");
+    env.run_ok(&["init", "--wait", "100"]);
+    drop_slot(&mut env);
+    let status = eventually("status reads the slot in time", || {
+        let mut recovery = env.connect();
+        let hold = format!(
+            "SELECT pg_advisory_lock(hashtextextended('outbox-tailer recovering {}', 0));
+             BEGIN; LOCK outbox_tailer.not_streamed",
+            env.slot
+        );
+        recovery.batch_execute(&hold).unwrap();
+        let mut status = worker::spawn(&env.config, &["status", "--json"]);
+        let waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE relation = 'outbox_tailer.not_streamed'::regclass
+                       AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) AND NOT granted)";
+        eventually("status waits for the table", || {
+            (env.value(waits) || status.try_wait().unwrap().is_some()).then_some(())
+        });
+        let end = "SELECT pg_advisory_unlock_all(); COMMIT";
+        recovery.batch_execute(end).unwrap();
+        let status: Value =
+            serde_json::from_slice(&status.wait_with_output().unwrap().stdout).unwrap();
+        (status["status"] != "unreachable").then_some(status)
+    });
+    assert_eq!(status["status"], "waiting", "{status:#}");
+}
+
 #[apply(test)]
 fn a_worker_logs_and_serves_the_phase_in_which_its_recovery_waits() {
     let mut env = environment("");
