@@ -58,6 +58,8 @@ struct History {
     events: u64,
     /// The ids of committed rows that have not been seen to be deleted.
     present: BTreeSet<String>,
+    /// The ids of the rows that were inserted into a detached partition.
+    detached: BTreeSet<String>,
     /// Each partition's number, and whether it is attached.
     parts: Vec<(u64, bool)>,
     /// The number of rows seen to be deleted so far.
@@ -95,6 +97,7 @@ impl History {
             open: Vec::new(),
             events: 0,
             present: BTreeSet::new(),
+            detached: BTreeSet::new(),
             parts: (0..PARTS).map(|part| (part, true)).collect(),
             pruned: 0,
             prunes: (0, 0),
@@ -315,6 +318,7 @@ impl History {
     fn insert_detached(&mut self, part: u64) {
         let (id, sql) = self.insert_into(&format!("e{part}"), part, "8");
         if self.attempt(&sql) {
+            self.detached.insert(id.clone());
             self.present.insert(id);
         }
     }
@@ -561,21 +565,24 @@ impl History {
         watermark_passed(&mut self.env);
         self.check_deleted_rows();
         let known = "SELECT event_id FROM outbox_tailer.not_streamed
-             UNION SELECT detail->>'event_id' FROM outbox_tailer.audit WHERE action = 'skip'
-             UNION SELECT e.event_id::text FROM outbox_event e, outbox_tailer.position p, jsonb_each(p.descriptor->'leaves') leaf
+             UNION SELECT detail->>'event_id' FROM outbox_tailer.audit WHERE action = 'skip'";
+        let mut known = ids(&mut self.env.client, known);
+        let untraced = "SELECT e.event_id::text FROM outbox_event e, outbox_tailer.position p, jsonb_each(p.descriptor->'leaves') leaf
                    WHERE leaf.key = 'public.outbox_event/' || e.tableoid::bigint AND NOT coalesce((leaf.value->>'traced')::boolean, false)";
-        let known = ids(&mut self.env.client, known);
+        let untraced = ids(&mut self.env.client, untraced);
         let there = self.published();
         let silent: Vec<&String> = self
             .present
             .iter()
             .filter(|id| !there.contains(*id) && !known.contains(*id))
+            .filter(|id| !(self.detached.contains(*id) && untraced.contains(*id)))
             .collect();
         assert!(
             silent.is_empty(),
             "neither published nor known to be missing: {silent:?}\n{:#?}",
             self.last()
         );
+        known.extend(untraced);
         let ended = self
             .env
             .run(&["prune", "--retention", "0s", "--pause-ms", "0"]);

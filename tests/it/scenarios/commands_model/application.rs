@@ -129,6 +129,7 @@ impl History<'_> {
             was_draft: is_draft,
             is_ordered: !is_draft && action != Action::Bypass,
             may_repeat: false,
+            is_skipped: false,
             arrival: None,
             last_arrival: None,
             backfilled_copies: 0,

@@ -73,7 +73,7 @@ impl History<'_> {
         }
         self.may_raise_alarm = true;
         for event in self.events.iter_mut().filter(|e| e.topic == topic) {
-            // An absent record can no longer be distinguished from an expired one.
+            // A pass might have found the record before it was lost. See "Kafka loses a few records" in Caveats.
             let is_absent = event.promise == Promise::Missed
                 || matches!(event.record, Record::Present | Record::Unnoticed);
             if is_absent && !followed.has(event.serial) {

@@ -94,6 +94,8 @@ pub struct History<'a> {
     pub may_raise_alarm: bool,
     /// The number of events that recoveries have reported as unproven.
     pub unproven: usize,
+    /// Whether a recovery was killed before it counted its unproven events, and none has finished since.
+    pub is_recovery_interrupted: bool,
 }
 
 impl<'a> History<'a> {
@@ -167,6 +169,7 @@ impl<'a> History<'a> {
             caught_up: 0,
             may_raise_alarm: false,
             unproven: 0,
+            is_recovery_interrupted: false,
         };
         if schema.has(Trait::Compacted) {
             history.topics.iter_mut().for_each(FollowedTopic::compact);

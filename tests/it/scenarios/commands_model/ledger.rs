@@ -22,7 +22,7 @@ pub enum Promise {
     Delivery,
     /// A command has counted it as not streamed. `backfill --not-streamed` publishes it.
     NotStreamed,
-    /// A command has named it as given up, so not even its row has to be kept.
+    /// The operator has given it up, or a newer event has replaced it in a compacted topic.
     GivenUp,
     /// The test has made the stream miss it, which only a comparison with Kafka can notice.
     Missed,
@@ -78,8 +78,8 @@ pub struct Event {
     pub is_oversized: bool,
     pub is_draft: bool,
     pub was_draft: bool,
-    /// Whether it must arrive before the later events of its key. The manual excuses an event that
-    /// the stream has left out.
+    /// Whether it must arrive before the later events of its key. An event that the stream has left
+    /// out need not, because only a later command can publish it.
     pub is_ordered: bool,
     /// Whether the manual allows a duplicate even with `exactly_once`.
     pub may_repeat: bool,
@@ -91,6 +91,8 @@ pub struct Event {
     pub backfilled_copies: usize,
     /// Whether it was published again while Kafka had it, other than by a backfill.
     pub is_repeated: bool,
+    /// Whether the operator has skipped it. Pruning keeps such a row, unless a poller's mark is on it.
+    pub is_skipped: bool,
     /// Whether the dead-letter topic has its payload.
     pub is_dead_letter: bool,
     /// Whether the database has a copy of its payload besides the row.
@@ -226,8 +228,8 @@ impl History<'_> {
                     Record::Expired => !has_arrived,
                     record => record == Record::Never || e.is_lost(),
                 };
-                let has_copy = e.is_parked || e.is_dead_letter;
-                e.row == Row::Pruned && is_absent && e.promise != Promise::GivenUp && !has_copy
+                let is_released = e.promise == Promise::GivenUp && (!e.is_skipped || e.is_marked);
+                e.row == Row::Pruned && is_absent && !is_released && !e.is_dead_letter
             },
         )
     }
@@ -243,8 +245,8 @@ impl History<'_> {
         })
     }
 
-    /// Checks the order of each key's first records. Stored rows are published in the order of their
-    /// inserts, so two events whose transactions overlap can arrive either way.
+    /// Checks the order of each key's first records. A recovery can sort rows by a sequence, so two
+    /// events whose transactions overlap can arrive either way.
     fn judge_order(&mut self) -> Verdict {
         let overtakes = |later: &Event, e: &Event| {
             later.follows(e)
@@ -262,6 +264,9 @@ impl History<'_> {
 
     /// Checks that `exactly_once` repeats no more events than recoveries have reported as unproven.
     fn judge_duplicates(&mut self) -> Verdict {
+        if self.is_recovery_interrupted {
+            self.change(|e| e.is_repeated, |e| e.may_repeat = true);
+        }
         let repeated = self
             .events
             .iter()

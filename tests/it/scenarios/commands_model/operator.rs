@@ -284,10 +284,10 @@ impl History<'_> {
         if output.code != Some(2) {
             self.change(
                 |e| command.named.contains(&e.serial),
-                |e| e.promise = Promise::GivenUp,
+                |e| (e.promise, e.is_skipped) = (Promise::GivenUp, true),
             );
         }
-        self.note_excuses(&command, &output);
+        self.note_excuses(&command, &output)?;
         self.judge_maintenance(action, &command.line, &output)?;
         self.judge_setup(&command, &output)?;
         if output.code == Some(0) {
@@ -375,7 +375,7 @@ impl History<'_> {
 
     /// Notes the losses that the operator has accepted, and the duplicates and the order that the
     /// manual allows after the command.
-    fn note_excuses(&mut self, command: &Command, output: &CommandOutput) {
+    fn note_excuses(&mut self, command: &Command, output: &CommandOutput) -> Verdict {
         let step = command.step;
         let has_failed = command.was_killed || output.code != Some(0);
         let may_have_effect = command.was_killed || output.code == Some(0);
@@ -412,16 +412,19 @@ impl History<'_> {
                 },
                 |e| e.is_ordered = false,
             ),
-            // The unproven events are counted only at the end.
-            Recover | RecoverSkipping | Unseal if command.was_killed => {
-                self.change(|_| true, |e| e.may_repeat = true);
-            }
             Recover | RecoverSkipping | Unseal => {
+                self.is_recovery_interrupted |= command.was_killed;
+                if self.is_recovery_interrupted && output.code == Some(0) {
+                    self.read_topics(true)?;
+                    self.change(|e| e.is_repeated, |e| e.may_repeat = true);
+                    self.is_recovery_interrupted = false;
+                }
                 self.unproven += count_in(&output.stdout, " counted as missing ");
                 self.unproven += count_in(&output.stderr, " might already be in Kafka");
             }
             _ => {}
         }
+        Ok(())
     }
 
     fn run_again(&mut self, command: &mut Command) -> CommandOutput {
@@ -487,7 +490,7 @@ impl History<'_> {
         if ends_stream && command.had_stream && !has_stream {
             self.judge_discarded(command, output)?;
         }
-        // The manual says that this abandons the undelivered events, without naming them.
+        // Caveats lists this among the options that leave events unpublished.
         if step.action == StartOver && output.code != Some(2) {
             self.change(
                 |e| e.promise == Promise::Delivery,
