@@ -13,6 +13,10 @@ use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
+/// A bound on the statements that do not depend on the tables or topics.
+const FIXED_STATEMENTS: usize = 500;
+const STATEMENTS_PER_TABLE: usize = 70;
+
 #[derive(Debug)]
 struct Work {
     statements: usize,
@@ -80,7 +84,11 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     });
     env.brokers = proxy.brokers();
     env.write_config();
-    let statements = |env: &TestEnv| env.postgres.log().matches("LOG:  ").count();
+    // The progress is reported once a second, so its statements depend on the machine's speed.
+    let statements = |env: &TestEnv| {
+        let log = env.postgres.log();
+        log.matches("LOG:  ").count() - log.matches("SET application_name = ").count()
+    };
     env.sql("SELECT pg_stat_reset()");
     let before = statements(&env);
     let output = recovers(&env, &[]);
@@ -106,7 +114,8 @@ fn the_number_of_statements_and_requests_is_linear() {
     let work = recover(servers::shared_kafka(), 50, 20);
     // One statement for each pair of tables would add 2,450; one request for each table and topic 1,000.
     assert!(
-        work.statements < 50 * 70 && work.requests[&LIST_OFFSETS] < 50,
+        work.statements < FIXED_STATEMENTS + 50 * STATEMENTS_PER_TABLE
+            && work.requests[&LIST_OFFSETS] < 50,
         "{work:?}"
     );
 }
@@ -159,7 +168,7 @@ fn each_of_two_hundred_tables_takes_few_statements_and_scans() {
     let work = recover(servers::shared_kafka(), 200, 1);
     // One statement or scan for each pair of tables would be 39,800.
     assert!(
-        work.statements < 200 * 70 && work.scans < 200 * 10,
+        work.statements < FIXED_STATEMENTS + 200 * STATEMENTS_PER_TABLE && work.scans < 200 * 10,
         "{work:?}"
     );
     assert!(work.requests[&LIST_OFFSETS] < 50, "{work:?}");
@@ -170,7 +179,10 @@ fn each_of_two_hundred_tables_takes_few_statements_and_scans() {
 fn each_of_a_thousand_topics_takes_few_requests_and_no_statement() {
     let work = recover(Arc::new(Kafka::start_for_load(&[])), 1, 1000);
     // One statement for each topic would be more than 1,000.
-    assert!(work.statements < 400 && work.scans < 10, "{work:?}");
+    assert!(
+        work.statements < FIXED_STATEMENTS + STATEMENTS_PER_TABLE && work.scans < 10,
+        "{work:?}"
+    );
     // Topics are read in batches, but each has its own Produce and several Metadata requests.
     assert!(
         work.requests[&LIST_OFFSETS] + work.requests[&FETCH] < 600,
