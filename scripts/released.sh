@@ -12,10 +12,12 @@ if ! [ -x "$program" ]; then
     features=$(scripts/cargo-features.sh)
     rm -rf "$dir/source"
     mkdir -p "$dir/source" "$dir/$release"
-    # The releases share their dependencies' builds. Cargo rebuilds the program because its files are new.
+    # Cargo rebuilds the program because its files are new.
     git archive "$release" | tar x --touch -C "$dir/source"
-    # No test needs OIDC in a release, and its libcurl would double the time.
-    (cd "$dir/source" && cargo build --quiet --bins --features "${features/,oidc/}" --target-dir "$dir/target") >&2
+    # With one lock file, the releases share their dependencies' builds. With their own, each would compile librdkafka.
+    cp Cargo.lock "$dir/source"
+    # No test needs OIDC in a release, and its libcurl would double the time. Nor does any need optimized C.
+    (cd "$dir/source" && CFLAGS=-O0 cargo build --quiet --bins --features "${features/,oidc/}" --target-dir "$dir/target") >&2
     mv "$dir/target/debug/outbox-tailer" "$program"
 fi
 echo "$program"
