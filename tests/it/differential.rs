@@ -32,18 +32,19 @@ use crate::support::worker;
 
 /// More concurrent workers are no faster on two cores.
 const CONCURRENCY: usize = 4;
-/// The settings that `adopt` may report as differences, each with the affected part of the record.
-const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
+/// The settings that `adopt` may report as differences, each with the only header that may then differ.
+const KNOWN_DIFFERENCES: &[(&str, Option<&str>)] = &[
+    // These can add a second header named id.
     (
         "transforms.outbox.table.fields.additional.placement",
-        "headers",
-    ), // a second header named id
+        Some("id"),
+    ),
     (
         "transforms.returns.table.fields.additional.placement",
-        "headers",
+        Some("id"),
     ),
-    ("transforms.source", "headers"), // a constant that is a date
-    ("transforms.decode", ""), // a kind of payload that is not generated for such a connector
+    ("transforms.source", Some("source")), // a constant that is a date
+    ("transforms.decode", None), // a kind of payload that is not generated for such a connector
 ];
 /// The number of differences to print for each connector.
 const SHOWN: usize = 3;
@@ -278,13 +279,14 @@ impl<'a> Pair<'a> {
             .ok_or_else(|| format!("init: {}", String::from_utf8_lossy(&made.stderr)))
     }
 
-    /// Returns the setting for which `adopt` reported a difference in this part of the record.
-    fn named(&self, part: &str) -> Option<&'static str> {
-        let named = self.named.get()?;
-        let found = KNOWN_DIFFERENCES
+    /// Returns the headers for which `adopt` reported a difference.
+    fn reported_headers(&self) -> Vec<&'static str> {
+        let named = self.named.get().map_or(&[][..], Vec::as_slice);
+        KNOWN_DIFFERENCES
             .iter()
-            .find(|(name, of)| *of == part && named.iter().any(|told| told == name));
-        found.map(|(name, _)| *name)
+            .filter(|(setting, _)| named.iter().any(|name| name == setting))
+            .filter_map(|(_, header)| *header)
+            .collect()
     }
 
     /// Returns an `outbox-tailer` command that uses its own replication slot.
@@ -460,6 +462,7 @@ impl Compared {
     fn add(&mut self, pair: &Pair<'_>, rows: &[Row], theirs: &[Record], ours: &[Record]) {
         let theirs = RecordIndex::new(pair.connector, theirs);
         let ours = RecordIndex::new(pair.connector, ours);
+        let reported = pair.reported_headers();
         let mut differ = Vec::new();
         for row in rows {
             let their = theirs.get(&row.id);
@@ -469,28 +472,20 @@ impl Compared {
                 self.refused += usize::from(our.is_none());
                 continue;
             };
-            let found = their.differences(our, pair.connector, row);
+            let found = their.differences(our, pair.connector, row, &reported);
             self.equal += usize::from(found.is_empty());
             self.equal_messages +=
                 usize::from(found.is_empty() && row.insert.starts_with("SELECT"));
             for difference in found {
                 match difference {
                     Difference::Alike(why) => *self.alike.entry(why.to_owned()).or_default() += 1,
-                    Difference::Part(part) => match pair.named(part) {
-                        Some(setting) => {
-                            *self
-                                .alike
-                                .entry(format!("{part} by {setting}"))
-                                .or_default() += 1
-                        }
-                        None => {
-                            let our = our.map_or("none".to_owned(), ToString::to_string);
-                            let insert = &row.insert;
-                            differ.push(format!(
-                                "{part}: {insert:.1500}\n  Debezium: {their}\n  worker:   {our}"
-                            ));
-                        }
-                    },
+                    Difference::Part(part) => {
+                        let our = our.map_or("none".to_owned(), ToString::to_string);
+                        let insert = &row.insert;
+                        differ.push(format!(
+                            "{part}: {insert:.1500}\n  Debezium: {their}\n  worker:   {our}"
+                        ));
+                    }
                 }
             }
         }

@@ -216,6 +216,8 @@ struct Oracle {
     committed: HashMap<u32, Event>,
     acked: HashSet<u32>,
     visible: HashSet<u32>,
+    /// The visible events that have a record from a Kafka transaction.
+    in_transactions: HashSet<u32>,
     /// The events that may be dead-lettered, so that later events of their keys need not wait for
     /// them.
     letters: HashSet<u32>,
@@ -230,7 +232,7 @@ struct Oracle {
     /// The number of events in aborted Kafka transactions.
     aborted: usize,
     /// Whether a late EndTxn has committed events without their witness record, so that they may be
-    /// duplicated.
+    /// duplicated. The real producers prevent that. It is injected to show that even then nothing is lost.
     torn: bool,
     /// The highest-ranking witness record ever written. `witnessed` is the highest position.
     best: Option<Checkpoint>,
@@ -565,12 +567,20 @@ impl Env {
                 );
                 note!(self, "event {id} of key {key} is in Kafka");
                 let is_new = self.oracle.visible.insert(*id);
+                // Unlike the real retry of parked events, the simulated one has no Kafka transactions, so it
+                // can repeat its own records. Only a failover lets it repeat the stream's, or the reverse.
+                let is_own_repeat =
+                    partition.written_in[at].is_none() && !self.oracle.in_transactions.contains(id);
+                if partition.written_in[at].is_some() {
+                    self.oracle.in_transactions.insert(*id);
+                }
                 assert!(
                     is_new
                         || !self.settings.exactly_once
                         || has_two_histories
                         || self.oracle.torn
                         || self.oracle.parked.contains(id)
+                            && (is_own_repeat || self.oracle.promoted)
                         || (self.automatic.as_ref())
                             .is_some_and(|all| all.may_repeat(*id, self.oracle.promoted)),
                     "event {id} is duplicated"

@@ -118,12 +118,14 @@ impl Record {
         }
     }
 
-    /// Returns the parts in which the two records differ.
+    /// Returns the parts in which the two records differ. `adopt` has reported that the headers
+    /// named in `reported` will.
     pub fn differences(
         &self,
         ours: Option<&Record>,
         connector: &Connector,
         row: &Row,
+        reported: &[&str],
     ) -> Vec<Difference> {
         let Some(ours) = ours else {
             return vec![Difference::Part("record")];
@@ -137,7 +139,6 @@ impl Record {
                 their.partition == our.partition || (their.key.is_none() && !row.has_partition),
             ),
             ("key", their.key == our.key),
-            ("headers", headers(their) == headers(our)),
             (
                 "time",
                 their.timestamp_ms == our.timestamp_ms || !row.has_time,
@@ -147,7 +148,21 @@ impl Record {
             .into_iter()
             .filter(|(_, same)| !same)
             .map(|(part, _)| Difference::Part(part));
-        differ.chain(value(their, our, connector, row)).collect()
+        differ
+            .chain(headers(their, our, reported))
+            .chain(value(their, our, connector, row))
+            .collect()
+    }
+}
+
+fn headers(their: &Message, our: &Message, reported: &[&str]) -> Option<Difference> {
+    let are_equal = |except| headers_except(their, except) == headers_except(our, except);
+    if are_equal(&[]) {
+        None
+    } else if are_equal(reported) {
+        Some(Difference::Alike("a header that adopt reports"))
+    } else {
+        Some(Difference::Part("headers"))
     }
 }
 
@@ -166,12 +181,13 @@ fn value(their: &Message, our: &Message, connector: &Connector, row: &Row) -> Op
     Some(excuse.map_or(Difference::Part("value"), Difference::Alike))
 }
 
-/// Returns the headers, without Debezium's context headers.
-fn headers(message: &Message) -> Vec<&(String, Option<Vec<u8>>)> {
+/// Returns the headers, without the named ones and Debezium's context headers.
+fn headers_except<'a>(message: &'a Message, names: &[&str]) -> Vec<&'a (String, Option<Vec<u8>>)> {
     message
         .headers
         .iter()
         .filter(|(name, _)| !name.starts_with("__debezium.context."))
+        .filter(|(name, _)| !names.contains(&name.as_str()))
         .collect()
 }
 
@@ -207,7 +223,7 @@ impl fmt::Display for Record {
             text(&message.key),
             text(&message.value)
         )?;
-        headers(message)
+        headers_except(message, &[])
             .iter()
             .try_for_each(|(name, value)| write!(f, " {name}={}", text(value)))?;
         write!(f, " time {:?}", message.timestamp_ms)
