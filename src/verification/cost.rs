@@ -1,11 +1,13 @@
 //! Estimates how much the passes read from PostgreSQL, and decides how an operator can reduce that.
 //!
 //! A pass scans each table once, in ranges of 8 MiB. While `unverified` lists one of a table's rows, it scans that
-//! table again. It reads only the new part of each topic. `tests/it/footprint.rs` states the other costs. The note
-//! `verification_cost` assumes the tables' present size, and that a scan reads 200 MB/s.
+//! table again. With more than [`NEW_ROWS_MAX`] new rows, it scans once for each [`STEP_ROWS`] of them, so a longer
+//! interval can cost more. It reads only the new part of each topic. `tests/it/footprint.rs` states the other costs.
+//! The note `verification_cost` assumes the tables' present size, and that a scan reads 200 MB/s.
 
 use std::time::Duration;
 
+use super::pass::{NEW_ROWS_MAX, STEP_ROWS};
 use super::schedule::{EVENTS_PER_PASS, pause_after};
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::kafka::admin::topics::Retention;
@@ -54,13 +56,18 @@ impl PassCost {
     /// Describes the cost, without advice.
     pub(crate) fn describe(&self) -> Diagnostic {
         let (daily, size) = (self.daily_gigabytes(), bytes(self.table_bytes as u64));
-        Diagnostic::new(format!("verification passes read about {daily} a day"))
-            .with_detail(format!("each one scans the outbox, which has {size}"))
+        let how_often = match self.scans_per_pass() > 1.0 {
+            true => ", once for each million new rows",
+            false => "",
+        };
+        Diagnostic::new(format!("verification passes read about {daily} a day")).with_detail(
+            format!("each one scans the outbox, which has {size}{how_often}"),
+        )
     }
 
     /// Returns how to reduce the cost. `topics` has the settings of each topic, if they are readable.
     pub(crate) fn advice(&self, topics: &[Option<Retention>]) -> Vec<Step> {
-        let Some((name, advised)) = self.with_longer_interval(topics) else {
+        let Some((name, advised)) = self.with_cheaper_interval(topics) else {
             return vec![self.retention_step()];
         };
         let mut steps = vec![self.interval_step(name, &advised)];
@@ -90,21 +97,49 @@ impl PassCost {
         estimates.filter(|rate| *rate > 0.0).reduce(f64::max)
     }
 
-    fn daily_bytes(&self) -> f64 {
-        let mut period = self.period();
-        if let (None, Some(rate)) = (self.read_rate, self.events_per_second()) {
-            let early = EVENTS_PER_PASS as f64 / rate;
-            period = period.min(early.max(self.scan_time().as_secs_f64()));
+    /// Returns the seconds from the start of one pass to that of the next, even if that starts early.
+    fn actual_period(&self) -> f64 {
+        let (None, Some(rate)) = (self.read_rate, self.events_per_second()) else {
+            return self.period();
+        };
+        let early = EVENTS_PER_PASS as f64 / rate;
+        self.period().min(early.max(self.scan_time().as_secs_f64()))
+    }
+
+    fn scans_per_pass(&self) -> f64 {
+        let events = self.events_per_second().unwrap_or(0.0) * self.actual_period();
+        // More events arrive while the pass reads the records of these.
+        let at_most = events * READ_RATE_FACTOR / (READ_RATE_FACTOR - 1.0);
+        if at_most <= NEW_ROWS_MAX as f64 {
+            return 1.0;
         }
-        self.table_bytes * 86_400.0 / period
+        // Two scans find the rows too many, and a third counts them.
+        3.0 + (events / STEP_ROWS as f64).ceil()
+    }
+
+    fn daily_bytes(&self) -> f64 {
+        let per_second = self.table_bytes * self.scans_per_pass() / self.actual_period();
+        per_second.min(SCAN_BYTES_PER_SECOND) * 86_400.0
     }
 
     fn daily_gigabytes(&self) -> String {
         format!("{:.0} GB", (self.daily_bytes() / 1e9).ceil())
     }
 
-    /// Returns the shortest safe interval that ends the note, or else the longest that helps, with its cost.
-    fn with_longer_interval(&self, topics: &[Option<Retention>]) -> Option<(&'static str, Self)> {
+    /// Returns the cost with this `verify.interval`, at the same rate of events.
+    fn with_interval(&self, interval: Duration) -> Self {
+        let mut changed = PassCost {
+            interval,
+            read_rate: self.read_rate.or(Some(DEFAULT_READ_RATE)),
+            ..*self
+        };
+        let factor = changed.period() / self.period();
+        changed.last_pass_events = (self.last_pass_events).map(|n| (n as f64 * factor) as u64);
+        changed
+    }
+
+    /// Returns the shortest safe interval that ends the note, or else the cheapest that helps, with its cost.
+    fn with_cheaper_interval(&self, topics: &[Option<Retention>]) -> Option<(&'static str, Self)> {
         // `None` is less than any duration, so one topic without a guarantee decides.
         let kept_for = topics
             .iter()
@@ -115,12 +150,9 @@ impl PassCost {
             .min(self.prune_retention.unwrap_or(Duration::MAX) / 2);
         let mut best = None;
         for (minutes, name) in INTERVALS {
-            let advised = PassCost {
-                interval: Duration::from_secs(minutes * 60),
-                read_rate: self.read_rate.or(Some(DEFAULT_READ_RATE)),
-                ..*self
-            };
-            if advised.interval <= longest && advised.daily_bytes() < self.daily_bytes() {
+            let advised = self.with_interval(Duration::from_mins(minutes));
+            let cheapest = best.map_or(*self, |(_, cost)| cost);
+            if advised.interval <= longest && advised.daily_bytes() < cheapest.daily_bytes() {
                 best = Some((name, advised));
                 if !advised.is_high() {
                     break;
@@ -183,15 +215,19 @@ mod tests {
 
     /// Returns the tutorial's setup after a week at this number of events per second.
     fn tutorial(rate: u32) -> PassCost {
-        let week = Duration::from_secs(7 * 86_400);
-        let rows = f64::from(rate) * week.as_secs_f64();
+        pruned_after(7 * 24, rate)
+    }
+
+    fn pruned_after(hours: u64, rate: u32) -> PassCost {
+        let retention = Duration::from_hours(hours);
+        let rows = f64::from(rate) * retention.as_secs_f64();
         PassCost {
             table_bytes: rows * 109.0,
             rows,
             last_pass_events: None,
             interval: Duration::from_secs(600),
             read_rate: Some(10_000),
-            prune_retention: Some(week),
+            prune_retention: Some(retention),
         }
     }
 
@@ -203,7 +239,7 @@ mod tests {
     }
 
     fn interval(cost: PassCost, topics: &[Option<Retention>]) -> Option<&'static str> {
-        cost.with_longer_interval(topics).map(|(name, _)| name)
+        cost.with_cheaper_interval(topics).map(|(name, _)| name)
     }
 
     #[test]
@@ -224,7 +260,7 @@ mod tests {
         let week = keeping(WEEK_HOURS);
         assert_eq!(interval(tutorial(10), &[week]), Some("30min"));
         assert_eq!(
-            interval(tutorial(5_000), &[Some(Retention::default())]),
+            interval(tutorial(100), &[Some(Retention::default())]),
             Some("6h")
         );
         assert_eq!(interval(tutorial(100), &[week, keeping(24)]), Some("1h"));
@@ -234,6 +270,18 @@ mod tests {
         assert_eq!(interval(cost, &[week]), Some("30min"));
         cost.interval = Duration::from_secs(1800);
         assert_eq!(interval(cost, &[week]), None);
+    }
+
+    #[test]
+    fn no_interval_is_advised_whose_passes_would_scan_once_for_each_million_rows() {
+        let week = [keeping(WEEK_HOURS)];
+        let mut cost = pruned_after(24, 1_000);
+        assert_eq!(interval(cost, &week), Some("30min"));
+        cost.interval = Duration::from_hours(6);
+        assert_eq!(cost.scans_per_pass(), 25.0);
+        assert_eq!(interval(cost, &week), Some("30min"));
+        // Whatever the interval, this table is scanned all the time.
+        assert_eq!(interval(tutorial(5_000), &week), None);
     }
 
     #[test]
@@ -262,11 +310,13 @@ mod tests {
         };
         let mut cost = tutorial(100);
         assert!(advises(cost, "825.2 MiB in TMPDIR"));
+        let mut busy = pruned_after(1, 5_000);
+        busy.interval = Duration::from_secs(60);
         for text in ["verify.rate = 25000", "prune.retention"] {
-            assert!(advises(tutorial(5_000), text) && !advises(cost, text));
+            assert!(advises(busy, text) && !advises(cost, text));
         }
         cost.last_pass_events = Some(660_000);
-        assert!(advises(cost, "8.1 GiB in TMPDIR"));
+        assert!(advises(cost, "700.0 MiB in TMPDIR"));
         cost.read_rate = None;
         assert!(advises(cost, "first pass needs up to 22.5 GiB"));
     }

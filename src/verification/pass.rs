@@ -63,7 +63,7 @@ use crate::state::rows::watermark::{self, Watermark};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::lost_topics;
 pub(crate) use backlog::STEP_ROWS;
-pub(crate) use comparison::PassReport;
+pub(crate) use comparison::{NEW_ROWS_MAX, PassReport};
 use comparison::{Pass, PassTable};
 
 /// The command `prune` abandons its pass after this long. Its next run continues the backlog.

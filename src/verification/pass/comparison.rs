@@ -50,7 +50,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Without `verify.interval`, a pass reads at least this many old records per second.
 const SEARCH_RATE: u32 = 50_000;
 /// More new rows than this become backlog, which bounds the temporary files.
-const NEW_ROWS_MAX: u64 = 4 * STEP_ROWS;
+pub(crate) const NEW_ROWS_MAX: u64 = 4 * STEP_ROWS;
 
 /// The result of a pass.
 #[derive(Default)]
