@@ -105,22 +105,22 @@ fn the_recorded_deletes_survive_a_restart_but_not_a_crash() {
     assert!(warns(&env));
 }
 
-/// Runs the manual's SQL for reading a slot, and returns the inserts that it prints.
+/// Runs the manual's SQL for reading a slot, and returns the changes that it prints.
 fn read_slot_as_in_the_manual(env: &mut TestEnv) -> Vec<String> {
     let page = std::fs::read_to_string(format!("{ROOT}/docs/recovery.md")).unwrap();
     let (_, section) = page.split_once("# Only the slot has the events").unwrap();
     let (_, block) = section.split_once("```sql").unwrap();
     let (sql, _) = block.split_once("```").unwrap();
     let sql = sql.replace("'outbox_tailer'", &format!("'{}'", env.slot));
-    let mut inserts = Vec::new();
+    let mut changes = Vec::new();
     for message in env.client.simple_query(&sql).unwrap() {
         if let SimpleQueryMessage::Row(row) = message
             && let Ok(Some(data)) = row.try_get("data")
         {
-            inserts.push(data.to_owned());
+            changes.push(data.to_owned());
         }
     }
-    inserts
+    changes
 }
 
 #[apply(test)]
@@ -133,7 +133,10 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
     env.configure(set().worker("[prune]\nretention = '0s'\nverify = false"));
     env.sql(&format!("DROP TABLE outbox_event; {OUTBOX}"));
     env.insert(1, 1);
-    env.insert(2, 1);
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'E', '{}');
+         UPDATE outbox_event SET payload = '\"final\"' WHERE order_id = 2",
+    );
     env.sql_counted(DELETE_ONE);
     eventually("the delete is counted", || {
         (counted(&mut env) > 0).then_some(())
@@ -156,10 +159,11 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
     }
     assert_eq!(env.topic.count(), 0);
 
-    let inserts = read_slot_as_in_the_manual(&mut env);
-    assert_eq!(inserts.len(), 2, "{inserts:#?}");
+    let changes = read_slot_as_in_the_manual(&mut env);
+    assert_eq!(changes.len(), 3, "{changes:#?}");
+    assert!(changes[2].contains(r#"'"final"'"#), "{changes:#?}");
     for column in ["order_id[bigint]:1 ", r#"payload[jsonb]:'{"n": 1}'"#] {
-        assert!(inserts[0].contains(column), "{inserts:#?}");
+        assert!(changes[0].contains(column), "{changes:#?}");
     }
     drop_slot(&mut env);
     env.configure(set().postgres("worker_role = 'postgres'"));
