@@ -8,7 +8,7 @@ use crate::outbox::selection::Selection;
 pub struct BackfillArgs {
     #[command(flatten)]
     pub selection: Selection,
-    /// Select only events that accept-gap or init --from-now skipped
+    /// Select only the events that are recorded as never streamed, which `unverified` lists
     #[arg(long, conflicts_with = "topic")]
     pub not_streamed: bool,
     /// Publish the events with these IDs although an operator has skipped them
