@@ -7,7 +7,7 @@ use std::ops::Range;
 use sha2::{Digest as _, Sha256};
 use tokio_postgres::{Client, Transaction};
 
-use crate::config::{Config, TableConfig};
+use crate::config::{Config, DroppedTable, TableConfig};
 use crate::core::Lsn;
 use crate::core::fork::is_random_id;
 use crate::core::outbox_event::ColumnName;
@@ -41,6 +41,13 @@ CREATE TEMPORARY TABLE coming (table_oid oid, id bytea, event bytea, payload byt
 /// them in the database's encoding, and a hash of its payload. A logical decoding message has only the
 /// id of its prefix.
 type PendingEvent = (u32, Vec<u8>, Vec<u8>, Option<Vec<u8>>);
+
+/// What the slot has, besides the events themselves.
+struct Decoded {
+    count: u64,
+    /// The other tables that had an outbox table's name for a time. Their inserts count as events.
+    namesakes: Vec<DroppedTable>,
+}
 
 fn stored_bytes(value: &str) -> String {
     format!("convert_to({}, getdatabaseencoding())", output(value))
@@ -84,17 +91,18 @@ pub(crate) async fn count(
         return Err(refusal);
     }
     let commits = from..Lsn::from(u64::MAX);
-    decoded_events(client, config, descriptor, commits, async |_| Ok(())).await
+    let decoded = decoded_events(client, config, descriptor, commits, async |_| Ok(())).await?;
+    Ok(decoded.count)
 }
 
-/// Passes the events that the slot decodes to `take`, even if it skips others, and returns their number.
+/// Passes the events that the slot decodes to `take`, even if it skips others.
 async fn decoded_events(
     client: &mut Client,
     config: &Config,
     descriptor: &Descriptor,
     commits: Range<Lsn>,
     mut take: impl AsyncFnMut(Vec<PendingEvent>) -> Result<()>,
-) -> Result<u64> {
+) -> Result<Decoded> {
     let slot = &config.postgres.slot;
     let publication = &config.postgres.publication;
     let what = &format!("peek at the changes in replication slot {slot}");
@@ -139,7 +147,7 @@ async fn decoded_events(
         Error::transient("could not decode a pgoutput message from the replication slot")
             .with_source(e)
     };
-    let mut all = 0;
+    let (mut count, mut namesakes) = (0, Vec::new());
     loop {
         let rows = transaction
             .query_portal(&portal, FETCH_SIZE)
@@ -170,6 +178,18 @@ async fn decoded_events(
             match pgoutput::decode(bytes).map_err(undecodable)? {
                 Message::Begin(begin) => is_in_range = commits.contains(&begin.commit_lsn),
                 Message::Relation(relation) => {
+                    let has_name = |table: &&TableConfig| {
+                        table.schema == relation.schema && table.table == relation.name
+                    };
+                    if !tables.contains_key(&relation.oid)
+                        && let Some(table) = tables.values().copied().find(has_name)
+                    {
+                        tables.insert(relation.oid, table);
+                        namesakes.push(DroppedTable {
+                            table: table.clone(),
+                            oid: relation.oid,
+                        });
+                    }
                     let Some(&table) = tables.get(&relation.oid) else {
                         continue;
                     };
@@ -199,28 +219,28 @@ async fn decoded_events(
                 _ => {}
             }
         }
-        all += events.len() as u64;
+        count += events.len() as u64;
         take(events).await?;
         if rows.len() < FETCH_SIZE as usize {
-            return Ok(all);
+            return Ok(Decoded { count, namesakes });
         }
     }
 }
 
 /// Stores the slot's events with these commit LSNs in the temporary table `pg_temp.coming`, until
-/// the transaction ends.
+/// the transaction ends. Returns the other tables that had an outbox table's name, whose events it stores too.
 pub(crate) async fn store_pending_ids(
     transaction: &Transaction<'_>,
     reader: &mut Client,
     config: &Config,
     descriptor: &Descriptor,
     commits: Range<Lsn>,
-) -> Result<()> {
+) -> Result<Vec<DroppedTable>> {
     let what = "store the ids of the replication slot's pending events in a temporary table";
     disable_timeouts(transaction).await?;
     transaction.script(what, CREATE_COMING).await?;
     if commits.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let add = "INSERT INTO pg_temp.coming SELECT oid, id, id || decode('00', 'hex') || key, payload
                FROM unnest($1::oid[], $2::bytea[], $3::bytea[], $4::bytea[]) coming (oid, id, key, payload)";
@@ -234,9 +254,8 @@ pub(crate) async fn store_pending_ids(
             .map(drop)
             .could_not(what)
     };
-    decoded_events(reader, config, descriptor, commits, take)
-        .await
-        .map(drop)
+    let decoded = decoded_events(reader, config, descriptor, commits, take).await?;
+    Ok(decoded.namesakes)
 }
 
 /// Records the stored rows that will never be published, and returns their number: those that are

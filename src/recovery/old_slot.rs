@@ -54,7 +54,7 @@ pub(super) async fn check<'a>(
         slot_changes::store_pending_ids(transaction, &mut decoder.client, config, now, commits)
             .await
     };
-    match decoded.await {
+    let namesakes = match decoded.await {
         Err(e) if e.sqlstate().is_some_and(|code| UNDECODABLE.contains(&code)) => {
             if until.is_none() {
                 note(&format!(
@@ -65,19 +65,21 @@ pub(super) async fn check<'a>(
             return replaceable;
         }
         decoded => decoded?, // a transient error must not lead to dropping the slot
-    }
+    };
     let configured = rows.tables.iter().map(|table| (table.oid, Some(table)));
     // A table that has taken the name can have copies of the rows.
-    let dropped = config
-        .matches
-        .dropped
-        .iter()
-        .map(|DroppedTable { table, oid }| {
-            (
-                *oid,
-                rows.tables.iter().find(|new| new.name == table.name()),
-            )
-        });
+    let dropped =
+        config
+            .matches
+            .dropped
+            .iter()
+            .chain(&namesakes)
+            .map(|DroppedTable { table, oid }| {
+                (
+                    *oid,
+                    rows.tables.iter().find(|new| new.name == table.name()),
+                )
+            });
     // Without its updates, an event has another payload than its row.
     let lacks_updates =
         (plan.row.as_ref()).is_some_and(|row| diagnosis::slot_lacks_updates(config, row, now));
@@ -132,17 +134,19 @@ pub(super) async fn check<'a>(
         );
     }
     if let Some(name) = replaced {
+        // Renaming the other table back would strand the rows that this one has got meanwhile.
         diagnostic = diagnostic.with_hint(format!(
-                "table {name} was replaced: if the old one still exists, rename it back or copy its rows to the new one, and run this command again"
+                "table {name} was replaced: if the other one still exists, copy its rows to the one that has the name now, and run this command again"
             ));
     } else if is_gap && !is_recreated && !plan.includes_bypassed {
         let condition = "to keep the slot, so that the worker publishes what it still holds";
         diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
-    Ok(Err(diagnostic.with_steps(rescue_or_discard(
+    Ok(Err(with_rescue_or_discard(
+        diagnostic,
         slot,
         "to discard the deleted events and publish those in the table",
-    ))))
+    )))
 }
 
 /// Returns the doubt for `evidence` that rows were deleted. No option settles it if the slot's WAL
@@ -160,8 +164,9 @@ pub(super) async fn doubt_deleted(
     let finding = Diagnostic::new(format!(
         "replication slot {slot} might hold the only copy of deleted events that the publication has excluded"
     ))
-    .with_detail(evidence.cause())
-    .with_steps(rescue_or_discard(slot, "if no unpublished row was deleted (see docs/changes.md#replacing-the-outbox), or to discard such events"));
+    .with_detail(evidence.cause());
+    let when = "if no unpublished row was deleted (see docs/changes.md#replacing-the-outbox), or to discard such events";
+    let finding = with_rescue_or_discard(finding, slot, when);
     Ok(Doubt::new(Decline::DeletedRows, finding).needs_choice(false))
 }
 
@@ -170,16 +175,17 @@ async fn retains_wal(client: &impl Query, slot: &str) -> Result<bool> {
     Ok(found.is_some_and(|found| found.lost(slot).is_none()))
 }
 
-/// Returns the steps for events that only the slot has. `when` says when to drop it.
-fn rescue_or_discard(slot: &str, when: &str) -> [Step; 2] {
-    let rescue = Step::new(
-        "to save any deleted events, pause the application and read them with test_decoding, as in docs/recovery.md#only-the-slot-has-the-events",
-    );
+/// Adds the choices for events that only the slot has. `when` says when to drop it.
+fn with_rescue_or_discard(found: Diagnostic, slot: &str, when: &str) -> Diagnostic {
+    let or = if found.steps().is_empty() { "" } else { "or, " };
+    let rescue = Step::new(format!(
+        "{or}to save any deleted events, pause the application and read them with test_decoding, as in docs/recovery.md#only-the-slot-has-the-events",
+    ));
     let drop = format!("SELECT pg_drop_replication_slot({})", quote::literal(slot));
     let lead = format!("or, {when}, drop the slot with");
     let discard = Step::with(&lead, Command::sql(&drop))
         .followed_by(", and run this command again with --accept-deleted-rows");
-    [rescue, discard.lossy()]
+    found.with_steps([rescue, discard.lossy()])
 }
 
 /// Returns the configuration in which every recorded table that is not recovered from counts as

@@ -173,6 +173,34 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
 }
 
 #[apply(test)]
+fn the_slot_is_kept_for_the_events_of_a_replacement_that_was_undone() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the test counts the events");
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.run_ok(&["init", "--wait", "100"]);
+    env.insert(1, 1);
+    env.sql(&format!(
+        "ALTER TABLE outbox_event RENAME TO old; CREATE TABLE outbox_event (LIKE old INCLUDING ALL);
+         ALTER PUBLICATION {} ADD TABLE outbox_event",
+        env.publication
+    ));
+    env.insert(2, 2);
+    let mut worker = env.start();
+    worker.wait_for_refusal("publication");
+    env.wait_refusal_recorded();
+    worker.stop();
+    let recover = ["recover", "--wait", "100"];
+    let stopped = env.assert_usage_error(&recover, &["1 event is in", "copy its rows"]);
+    assert!(!stopped.stderr.contains("rename"), "{stopped:#?}");
+
+    env.sql("ALTER TABLE outbox_event RENAME TO new; ALTER TABLE old RENAME TO outbox_event");
+    env.assert_usage_error(&recover, &["2 events are in", "copy its rows"]);
+    env.sql("INSERT INTO outbox_event SELECT * FROM new");
+    env.run_ok(&recover);
+    assert_eq!(env.topic.count(), 3);
+}
+
+#[apply(test)]
 fn the_stop_after_a_healthy_replacement_claims_only_what_is_known() {
     let retype = "ALTER TABLE copy ALTER event_type TYPE varchar(50)";
     // This is what a trigger does to the copy when `prune` deletes a row.
