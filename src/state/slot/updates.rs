@@ -51,11 +51,15 @@ async fn wish(client: &impl Query, config: &Config) -> Result<Wish> {
 impl UpdateFacts {
     /// Reads the facts for a first setup by the publication's owner. Any role can read those.
     pub(crate) async fn before_setup(client: &impl Query, config: &Config) -> Result<Self> {
-        let mut facts = Self::of_catalogs(client, config).await?;
-        if let Some(publication) = &mut facts.publication {
+        Ok(Self::of_catalogs(client, config).await?.for_owner())
+    }
+
+    /// Returns the facts that the publication's owner would have read.
+    pub(crate) fn for_owner(mut self) -> Self {
+        if let Some(publication) = &mut self.publication {
             publication.is_owned = true;
         }
-        Ok(facts)
+        self
     }
 
     pub(crate) async fn read(client: &impl Query, config: &Config, intent: Intent) -> Result<Self> {

@@ -144,7 +144,7 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
         missing_updates: (UpdateFacts::read(client, config, Intent::Continue)
             .await
             .ok())
-        .and_then(|facts| facts.warning()),
+        .and_then(|facts| facts.for_owner().warning()),
         unstreamed_tables: config.matches.unstreamed_names(),
         dropped_tables: config.matches.dropped_names(),
         verification: verification::read(client, name)

@@ -425,6 +425,18 @@ fn a_publication_of_another_role_gets_updates_only_from_its_owner() {
 }
 
 #[apply(test)]
+fn status_gives_the_workers_role_the_same_advice_on_updates_as_the_owner() {
+    let mut env = with_key();
+    env.configure(set().postgres("updates = false"));
+    env.init();
+    env.configure(set().postgres(""));
+    env.log_in_as_tailer();
+    let problems = env.run(&["status", "--json"]).json()["problems"].to_string();
+    assert!(problems.contains("updates_missing"), "{problems}");
+    assert!(!problems.contains("another role"), "{problems}");
+}
+
+#[apply(test)]
 fn a_slot_whose_events_lack_updates_is_adopted_only_with_the_setting() {
     let mut env = with_key();
     let slot = env.slot.clone();
