@@ -469,8 +469,11 @@ fn start_finding(
         )],
         NOT_SET_UP => vec![
             Step::run(Command::tailer("init")),
-            Step::with("to migrate from pollers, run", cutover).followed_by(" instead"),
-            Step::with("from Debezium,", Command::tailer("adopt CONNECTOR_FILE")),
+            Step::with("or, to migrate from pollers, run", cutover).followed_by(" instead"),
+            Step::with(
+                "or, from Debezium,",
+                Command::tailer("adopt CONNECTOR_FILE"),
+            ),
         ],
         "slot_missing" | "slot_lost" | "gap" if recovers => {
             vec![

@@ -445,8 +445,8 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
         RelayError::Renamed { at, .. } => Error::refusal(Refusal::Publication, problem)
             .because("these rows were not published")
             .with_hint("if the table was only renamed, set its new name in [[outbox]] and restart the worker, which needs no other step")
-            .with_hint("if another table now has its name, add that table to the publication")
-            .with_step(Step::with("in that case, or if it has its name back, run", recover))
+            .with_step(Step::with("or, if it has its name back, run", recover.clone()))
+            .with_step(Step::with("or, if another table now has its name, add that table to the publication, and run", recover))
             .with_detail(json!({ RENAMED_AT: at.to_string() })),
         RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
         RelayError::Unmet(_) => Error::refusal(Refusal::Identity, with_wrong_server_hint(problem))

@@ -176,10 +176,11 @@ pub(super) async fn updates(server: &Server) -> Result<()> {
         let found = format!(
             "a row is published as it was inserted, without its transaction's updates: {choice}"
         );
-        let turn_on = "set postgres.updates = true, restart the workers, and run";
+        let turn_on = "otherwise set postgres.updates = true, restart the workers, and run";
+        let turn_on = Step::with(turn_on, quote::Command::tailer("init"));
         let found = Diagnostic::new(found)
-            .with_hint("none if each INSERT has the final values")
-            .with_step(Step::with(turn_on, quote::Command::tailer("init")));
+            .with_hint("if each INSERT has the final values, nothing needs doing")
+            .with_steps((!config.postgres.row_filter).then_some(turn_on));
         let needed = "an application that does not update a row before its commit";
         server.findings.explain(Note::UpdatesOff, &found, needed);
     }

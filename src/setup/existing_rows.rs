@@ -49,11 +49,14 @@ async fn starting_points(ctx: &Context<'_>, table: &TableConfig) -> Result<Vec<S
             )),
         );
     } else {
+        steps[0] = Step::new(
+            "if nothing else publishes the table, add --publish-existing to publish the existing rows first",
+        );
         steps.push(cutover(
-            "to migrate from pollers that mark delivered rows, run",
+            "or, to migrate from pollers that mark delivered rows, run",
         ));
         steps.push(Step::new(
-            "if pollers delete the rows that they publish, stop them before you add --publish-existing",
+            "or, if pollers delete the rows that they publish, stop them before you add --publish-existing",
         ));
     }
     Ok(steps)

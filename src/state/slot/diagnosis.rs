@@ -205,7 +205,10 @@ impl StartProblem {
                     "outbox_tables",
                     "the same tables in [[outbox]] as were set up for the replication slot",
                 ),
-                mismatch(what, "tables"),
+                mismatch(
+                    what,
+                    "tables, which stops publishing a table that was renamed out of its pattern (see docs/tenants.md#renaming-a-table)",
+                ),
             ),
             Self::PrefixMismatch(what) => (
                 (
