@@ -12,7 +12,10 @@ use crate::migration::differences;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::postgres::Query as _;
 use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
-use crate::postgres::catalog::{delayed, slot::database};
+use crate::postgres::catalog::{
+    delayed,
+    slot::{database, has_decoderbufs_slot},
+};
 use crate::predecessor::{self, PublishedTable};
 use crate::republish::existing_rows::faulty_table;
 use crate::setup::errors::fail_with_all;
@@ -222,10 +225,12 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
         false => Accepted::ALL,
     };
     let is_delivered = if args.from_now { "true" } else { "NULL" };
+    // A connector whose slot cannot be adopted keeps publishing until after `init --from-now`.
+    let has_debezium = has_decoderbufs_slot(ctx.client()).await?;
     let published = |table| {
         let mut published = PublishedTable::new(table, is_delivered);
         published.has_unknown_marks = true;
-        published.has_slot = args.adopt_slot.is_some();
+        published.has_slot = has_debezium || args.adopt_slot.is_some();
         published
     };
     let tables = ctx.config.tables.iter().map(published).collect();

@@ -48,6 +48,13 @@ pub(crate) async fn database(client: &impl Query) -> Result<String> {
     client.one("read the database name", sql, &[]).await
 }
 
+/// Returns whether this database has a slot with Debezium's own plugin, which decodes every table.
+pub(crate) async fn has_decoderbufs_slot(client: &impl Query) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_replication_slots
+                              WHERE plugin = 'decoderbufs' AND database = current_database())";
+    client.one(READ, sql, &[]).await
+}
+
 /// Returns the bytes of WAL after the slot's `confirmed_flush_lsn`, or `None` if the slot does not
 /// exist.
 pub(crate) async fn unconfirmed_bytes(client: &impl Query, slot: &str) -> Result<Option<u64>> {

@@ -1338,13 +1338,17 @@ impl Debezium {
         Debezium(child)
     }
 
-    /// Asks Kafka Connect to stop, and kills it after a minute. Its shutdown can hang in its REST server.
-    fn stop(mut self) {
-        let asked = Command::new("kill")
-            .args(["-s", "TERM", &self.0.id().to_string()])
+    fn signal(&self, signal: &str) {
+        let sent = Command::new("kill")
+            .args(["-s", signal, &self.0.id().to_string()])
             .status()
             .unwrap();
-        assert!(asked.success());
+        assert!(sent.success());
+    }
+
+    /// Asks Kafka Connect to stop, and kills it after a minute. Its shutdown can hang in its REST server.
+    fn stop(mut self) {
+        self.signal("TERM");
         let began = Instant::now();
         while self.0.try_wait().unwrap().is_none() && began.elapsed() < Duration::from_secs(60) {
             crate::support::poll(began);
@@ -1534,7 +1538,22 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     let text = std::fs::read_to_string(&created).unwrap();
     std::fs::write(&created, text + "\n[observe]\nlisten = '127.0.0.1:0'\n").unwrap();
     (env.config, env.slot) = (created, "outbox_tailer".to_owned());
+    // Debezium has yet to publish a row that has an older transaction id than a published one.
+    let mut late = env.connect();
+    late.batch_execute(
+        "BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1000, 2, 'OrderPaid', '{}')",
+    )
+    .unwrap();
+    env.insert(1000, 1);
+    eventually("Debezium publishes the newer row", || {
+        let records = env.topic.read();
+        let has_key = |record: &Message| record.key.as_deref() == Some(b"1000");
+        records.iter().any(has_key).then_some(())
+    });
+    debezium.signal("STOP");
+    late.batch_execute("COMMIT").unwrap();
     let init = env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    debezium.signal("CONT");
     let position = init
         .stdout
         .split_once("created replication slot outbox_tailer, position ")
