@@ -37,4 +37,4 @@ pub use text::explanation::Explanation;
 pub use text::step::Step;
 pub use text::{diagnostic, explanation, plural, quote, step};
 pub use wal::event_position::{EventPosition, Lsn};
-pub use wal::{event_position, fallback, full_xid, logical, pgoutput, streaming, updates};
+pub use wal::{event_position, fallback, full_xid, ignored, logical, pgoutput, streaming, updates};

@@ -26,7 +26,8 @@
 //! # Modules
 //!
 //! Each module uses only those above it, and no two files depend on each other; `tests/structure.rs`
-//! checks both. Items are public only for the binary, the tests and the benchmarks.
+//! checks both. That test ignores a file's imports from its own submodules, so it misses a cycle that
+//! passes through one. Items are public only for the binary, the tests and the benchmarks.
 //!
 //! - [`core`]: the decisions of streaming, without I/O, clock or tasks. It builds without the `worker`
 //!   feature. Decisions about stored rows are in `state`, `prune`, `republish` and `recovery`, partly as SQL.

@@ -14,7 +14,7 @@ mod replay;
 use std::time::Duration;
 
 pub use error::RelayError;
-pub use ignored::{Ignored, IgnoredChanges};
+pub use ignored::Ignored;
 pub use pending::Wait;
 use pending::{PendingEvent, PendingState, event_in};
 use relations::Relations;
@@ -31,6 +31,7 @@ pub use crate::core::mapping::routing::UnpublishableEvent;
 use crate::core::mapping::routing::{Router, RouterOptions};
 use crate::core::mapping::row::{Event, EventOrigin, RawRow};
 use crate::core::wal::event_position::{EventPosition, Lsn};
+use crate::core::wal::ignored::IgnoredChanges;
 use crate::core::wal::logical::MessageSource;
 use crate::core::wal::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
 

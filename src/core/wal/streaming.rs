@@ -21,10 +21,11 @@ use std::collections::{BTreeMap, VecDeque};
 use held::{ENTRY_BYTES, Entry, HeldTransaction};
 use keys::RowKeys;
 
-use crate::core::delivery::relay::{IgnoredChanges, Relay, RelayError};
+use crate::core::delivery::relay::{Relay, RelayError};
 use crate::core::mapping::hazards::Hazards;
 use crate::core::wal::event_position::Lsn;
 use crate::core::wal::fallback::{Doubt, FallbackReason};
+use crate::core::wal::ignored::IgnoredChanges;
 use crate::core::wal::pgoutput::logical::LogicalMessage;
 use crate::core::wal::pgoutput::stream::{Change, Control, relation_oid};
 use crate::core::wal::pgoutput::{self, Begin, Commit, DecodeError, Message};

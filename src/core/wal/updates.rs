@@ -40,8 +40,8 @@ use queue::{Entry, Kind, Queue};
 use spill::SpillBuffer;
 pub use spill::{SpillError, SpillFile};
 
-use crate::core::delivery::relay::IgnoredChanges;
 use crate::core::wal::event_position::Lsn;
+use crate::core::wal::ignored::IgnoredChanges;
 use crate::core::wal::pgoutput::stream::relation_oid;
 use crate::core::wal::pgoutput::update::Update;
 use crate::core::wal::pgoutput::{self, Message, Tuple};

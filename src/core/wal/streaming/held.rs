@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::keys::RowKeys;
-use crate::core::delivery::relay::IgnoredChanges;
+use crate::core::wal::ignored::IgnoredChanges;
 
 /// The memory that is charged for an entry besides its message: its place in a queue that may be
 /// half empty, and the allocator's overhead.

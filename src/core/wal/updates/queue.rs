@@ -2,8 +2,8 @@
 //! other in a [`SpillBuffer`], and that are known by their offset in it.
 
 use super::spill::{SpillBuffer, SpillError};
-use crate::core::delivery::relay::IgnoredChanges;
 use crate::core::wal::event_position::Lsn;
+use crate::core::wal::ignored::IgnoredChanges;
 
 const HEADER_BYTES: u64 = 5 * 8;
 
