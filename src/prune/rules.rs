@@ -24,8 +24,7 @@ use crate::state::rows::standing::{Standing, Standings};
 use crate::state::rows::verification::{VerificationRow, VerifiedTable};
 use crate::state::rows::watermark::{Watermark, statistics_since};
 use crate::state::undelivered::unverified::{self, Listed};
-use crate::verification::judgement::{Answer, Fate, Policy, RowFacts, judge};
-use crate::verification::verdict::Verdict;
+use crate::verification::judgement::{Answer, Fate, Policy, Proof, RowFacts, judge};
 
 /// A slot that streams some of the tables.
 pub(super) struct Stream {
@@ -291,7 +290,7 @@ impl<'a> TableRules<'a> {
 
 /// Returns the reason to keep a row with this standing, although a pass has had no objection to it.
 fn kept_despite_record(standing: Standing) -> Option<KeepReason> {
-    let answer = Answer::There(Verdict::Present);
+    let answer = Answer::There(Proof::Present);
     match judge(answer, RowFacts::confirmed(standing), Policy::default()).fate {
         Fate::Delete => None,
         Fate::Keep(reason) => Some(reason),

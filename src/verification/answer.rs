@@ -2,6 +2,7 @@
 
 use super::fingerprint::RecordEntry;
 use super::judgement::Answer::{self, Absent, CannotTell, Differs, There};
+use super::judgement::{Absence, Proof};
 use super::records::TopicLog;
 use super::row_entry::{RowEntry, RowFlag};
 use super::verdict::Verdict;
@@ -12,7 +13,7 @@ pub(super) fn without_record(row: &RowEntry, log: &TopicLog) -> Answer {
     if row.has(RowFlag::HasPlaceholder) {
         return CannotTell(Verdict::Unpublishable);
     } else if row.has(RowFlag::WasMissing) && !log.partition(row.partition).has_open_transaction {
-        return Absent(Verdict::Missing);
+        return Absent(Absence::Missing);
     } else if row.has(RowFlag::EarlierTopic) {
         return CannotTell(Verdict::EarlierTopic);
     } else if row.has(RowFlag::EarlierCluster) {
@@ -32,7 +33,7 @@ pub(super) fn without_record(row: &RowEntry, log: &TopicLog) -> Answer {
         // A compacted topic rejects a record without a key.
         .filter(|&excuse| excuse != Verdict::Compaction || row.has(RowFlag::HasKey));
     let excuse = excuses.min_by_key(|&excuse| excuse == Verdict::Compaction);
-    excuse.map_or(Absent(Verdict::Missing), CannotTell)
+    excuse.map_or(Absent(Absence::Missing), CannotTell)
 }
 
 /// Returns the answer for a row whose topic, key and id `record` has, although it is no copy.
@@ -57,21 +58,21 @@ pub(super) fn with_other_record(row: &RowEntry, record: &RecordEntry, log: &Topi
     } else if record.key_match == RecordEntry::UNCERTAIN_KEY {
         CannotTell(Verdict::UnknownSchema)
     } else if has_value && has_headers {
-        found(Verdict::PartitionCountChanged)
+        found(Proof::PartitionCountChanged)
     } else if row.has(RowFlag::Blanked) && !has_value {
         match record.precedes_fork == 0 || row.has(RowFlag::HasRandomId) {
-            true => found(Verdict::Blanked),
+            true => found(Proof::Blanked),
             false => CannotTell(Verdict::Blanked),
         }
     } else if row.has(RowFlag::AvroValue) && record.schema_id == RecordEntry::UNKNOWN_SCHEMA {
         CannotTell(Verdict::UnknownSchema)
     } else if row.has(RowFlag::WasMissing) && !has_value {
         // The record has arrived since, and is that of another event with this key and id.
-        Absent(Verdict::Missing)
+        Absent(Absence::Missing)
     } else if fits_value && fits_headers {
-        found(Verdict::TypeChanged)
+        found(Proof::TypeChanged)
     } else if fits_value && row.has(RowFlag::EarlierHeaders) {
-        found(Verdict::HeadersChanged)
+        found(Proof::HeadersChanged)
     } else if has_value && row.has(RowFlag::EarlierFormat)
         || !has_value && row.has(RowFlag::EarlierValue)
     {
@@ -108,10 +109,7 @@ mod tests {
 
     #[test]
     fn a_change_excuses_only_the_part_that_it_has_changed() {
-        assert_eq!(
-            answer([EarlierHeaders], 0, 1),
-            There(Verdict::HeadersChanged)
-        );
+        assert_eq!(answer([EarlierHeaders], 0, 1), There(Proof::HeadersChanged));
         assert_eq!(
             answer([EarlierHeaders], 1, 1),
             Differs(Verdict::DifferentValue)
@@ -124,7 +122,7 @@ mod tests {
             answer([EarlierValue], 0, 1),
             Differs(Verdict::DifferentHeaders)
         );
-        assert_eq!(answer([ValueRetyped], 1, 0), There(Verdict::TypeChanged));
+        assert_eq!(answer([ValueRetyped], 1, 0), There(Proof::TypeChanged));
         assert_eq!(
             answer([ValueRetyped], 1, 1),
             Differs(Verdict::DifferentValue)
@@ -165,8 +163,8 @@ mod tests {
         assert_eq!(of(Blanked.when(true)), CannotTell(Verdict::Blanked));
         assert_eq!(
             of(Blanked.when(true) | HasRandomId.when(true)),
-            There(Verdict::Blanked)
+            There(Proof::Blanked)
         );
-        assert_eq!(answer([Blanked], 1, 1), There(Verdict::Blanked));
+        assert_eq!(answer([Blanked], 1, 1), There(Proof::Blanked));
     }
 }

@@ -18,7 +18,7 @@ use bytemuck::{Pod, Zeroable};
 
 use super::fingerprint::{RecordEntry, RecordKey};
 use super::history::StreamHistory;
-use super::judgement::{Answer, CLOCK_MARGIN_MS};
+use super::judgement::{Absence, Answer, CLOCK_MARGIN_MS};
 use super::records::TopicLog;
 use super::row_entry::{RowEntry, RowFlag};
 use super::sorter::SmallSorter;
@@ -262,9 +262,9 @@ impl KeyEvidence {
 
     fn answer(&self, row: &Question) -> Answer {
         if self.has_newer_record(row) || self.has_expired_tombstone(row) {
-            Answer::Absent(Verdict::Compaction)
+            Answer::Absent(Absence::Replaced)
         } else if self.rules_out_compaction(row) {
-            Answer::Absent(Verdict::Missing)
+            Answer::Absent(Absence::Missing)
         } else {
             Answer::CannotTell(Verdict::Compaction)
         }
@@ -311,8 +311,8 @@ mod tests {
     use super::*;
 
     const DAY: i64 = 86_400_000;
-    const REPLACED: Answer = Answer::Absent(Verdict::Compaction);
-    const MISSING: Answer = Answer::Absent(Verdict::Missing);
+    const REPLACED: Answer = Answer::Absent(Absence::Replaced);
+    const MISSING: Answer = Answer::Absent(Absence::Missing);
     const IN_DOUBT: Answer = Answer::CannotTell(Verdict::Compaction);
 
     /// Returns a revision that was committed between the watermarks of day 0 and day 1.

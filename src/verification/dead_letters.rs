@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use rdkafka::message::{BorrowedMessage, Message as _};
 
-use super::judgement::{Answer, CLOCK_MARGIN_MS};
+use super::judgement::{Absence, Answer, CLOCK_MARGIN_MS, Proof};
 use super::names::NameRef;
 use super::verdict::Verdict;
 use crate::config::KafkaConfig;
@@ -57,7 +57,7 @@ pub(super) async fn search(
             let id = headers_of(record).next().and_then(|(_, id)| id);
             let with_id = id.and_then(|id| by_id.get(id)).into_iter().flatten();
             for letter in with_id.filter(|letter| letter.is(record)) {
-                answers.insert(letter.name, Answer::There(Verdict::DeadLetter));
+                answers.insert(letter.name, Answer::There(Proof::DeadLetter));
             }
         };
         let mut unreadable = BTreeSet::new();
@@ -84,7 +84,7 @@ pub(super) async fn search(
             let if_absent =
                 match is_explained || letter.is_excused || unreadable.contains(&letter.topic) {
                     true => UNKNOWN,
-                    false => Answer::Absent(Verdict::MissingDeadLetter),
+                    false => Answer::Absent(Absence::MissingDeadLetter),
                 };
             answers.entry(letter.name).or_insert(if_absent);
         }

@@ -33,16 +33,44 @@ use crate::state::rows::standing::Standing;
 /// The allowance for differences between the clocks of the brokers, the database and this host.
 pub(super) const CLOCK_MARGIN_MS: i64 = 60_000;
 
-/// What Kafka shows about one row, with the reason under the name that users see.
+/// What Kafka shows about one row. Only a [`Proof`] or an [`Absence`] can let the row be deleted, unless
+/// `prune.compare_values` is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// Kafka has the event's record or its dead letter.
-    There(Verdict),
+    There(Proof),
     /// A record has the event's key and id, but another value, other headers or another partition.
     Differs(Verdict),
-    /// Kafka provably has no record: it is missing, or a newer record of its key has replaced it.
-    Absent(Verdict),
+    /// Kafka provably has no record of the event.
+    Absent(Absence),
     CannotTell(Verdict),
+}
+
+/// The record that counts as an event's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Proof {
+    /// An exact copy.
+    Present,
+    /// An exact copy, which also fits another row.
+    UnknownOrder,
+    /// An exact copy in a partition that its key had earlier.
+    PartitionCountChanged,
+    /// A record that differs only where a column has changed its type.
+    TypeChanged,
+    /// A record from before a change of the headers, with the row's value.
+    HeadersChanged,
+    /// A record with the key and the id of a row whose payload is blank now.
+    Blanked,
+    DeadLetter,
+}
+
+/// The reason why Kafka has no record of an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Absence {
+    Missing,
+    MissingDeadLetter,
+    /// A newer record of its key, or a tombstone, has replaced it.
+    Replaced,
 }
 
 /// How far the stream has come with a row.
@@ -125,21 +153,40 @@ pub(crate) fn judge(answer: Answer, row: RowFacts, policy: Policy) -> Judgement 
     let is_compacted = policy.topic.is_some_and(|topic| topic.is_compacted);
     let max_age_ms = policy.topic.and_then(|topic| topic.max_age_ms);
     let has_expired = max_age_ms.is_some_and(|limit| row.age_ms > limit - CLOCK_MARGIN_MS);
-    let (There(reason) | Differs(reason) | Absent(reason) | CannotTell(reason)) = answer;
-    let fate = match answer {
-        There(_) => return with_proof(reason),
-        Differs(_) if policy.ignores_values && reason != DifferentPartition => {
-            return with_proof(reason);
+    match answer {
+        There(Proof::Present) => with_proof(Present),
+        There(Proof::UnknownOrder) => with_proof(UnknownOrder),
+        There(Proof::PartitionCountChanged) => with_proof(PartitionCountChanged),
+        There(Proof::TypeChanged) => with_proof(TypeChanged),
+        There(Proof::HeadersChanged) => with_proof(HeadersChanged),
+        There(Proof::Blanked) => with_proof(Blanked),
+        There(Proof::DeadLetter) => with_proof(DeadLetter),
+
+        Differs(reason @ (DifferentValue | DifferentHeaders | RowUpdated | EarlierFormat))
+            if policy.ignores_values =>
+        {
+            with_proof(reason)
         }
-        Absent(Compaction) | CannotTell(Compaction) if row.might_be_unstreamed => alarm,
-        Absent(Compaction) if is_compacted => by_standing,
-        Absent(Compaction) | Differs(EarlierFormat) => incomparable,
-        CannotTell(Retention) if row.can_be_old || has_expired => incomparable,
-        CannotTell(Unpublishable) => Fate::Report,
-        CannotTell(Retention | OpenTransaction | UnknownSchema) | Differs(_) | Absent(_) => alarm,
-        CannotTell(_) => incomparable,
-    };
-    without_proof(reason, fate)
+        Differs(EarlierFormat) => without_proof(EarlierFormat, incomparable),
+        Differs(reason) => without_proof(reason, alarm),
+
+        Absent(Absence::Replaced) | CannotTell(Compaction) if row.might_be_unstreamed => {
+            without_proof(Compaction, alarm)
+        }
+        Absent(Absence::Replaced) if is_compacted => without_proof(Compaction, by_standing),
+        Absent(Absence::Replaced) => without_proof(Compaction, incomparable),
+        Absent(Absence::Missing) => without_proof(Missing, alarm),
+        Absent(Absence::MissingDeadLetter) => without_proof(MissingDeadLetter, alarm),
+
+        CannotTell(Retention) if row.can_be_old || has_expired => {
+            without_proof(Retention, incomparable)
+        }
+        CannotTell(Unpublishable) => without_proof(Unpublishable, Fate::Report),
+        CannotTell(reason @ (Retention | OpenTransaction | UnknownSchema)) => {
+            without_proof(reason, alarm)
+        }
+        CannotTell(reason) => without_proof(reason, incomparable),
+    }
 }
 
 /// Returns the reason to keep a row with this standing, whatever Kafka has.
@@ -179,7 +226,7 @@ impl RowFacts {
     fn explanation(self, answer: Answer) -> Option<Verdict> {
         use Verdict::*;
         match (answer, self.progress, Verdict::from(self.standing)) {
-            (Answer::There(Present | UnknownOrder), ..) => None,
+            (Answer::There(Proof::Present | Proof::UnknownOrder), ..) => None,
             (Answer::Absent(_), Progress::NotSetUp, _) => Some(NotSetUp),
             (Answer::CannotTell(Retention | Compaction), Progress::NotSetUp, _) => Some(NotSetUp),
             (_, Progress::Pending, Missing | Disputed) => Some(Pending),
@@ -260,14 +307,14 @@ mod tests {
     #[test]
     fn each_answer_has_its_fate() {
         for (answer, fate) in [
-            (There(V::Present), Delete),
-            (There(V::HeadersChanged), Delete),
-            (There(V::Blanked), Delete),
+            (There(Proof::Present), Delete),
+            (There(Proof::HeadersChanged), Delete),
+            (There(Proof::Blanked), Delete),
             (Differs(V::DifferentValue), Report),
             (Differs(V::RowUpdated), Report),
             (Differs(V::EarlierFormat), INCOMPARABLE),
-            (Absent(V::Missing), Report),
-            (Absent(V::Compaction), Delete),
+            (Absent(Absence::Missing), Report),
+            (Absent(Absence::Replaced), Delete),
             (CannotTell(V::Compaction), INCOMPARABLE),
             (CannotTell(V::EarlierTopic), INCOMPARABLE),
             (CannotTell(V::Blanked), INCOMPARABLE),
@@ -282,7 +329,7 @@ mod tests {
 
     #[test]
     fn a_newer_record_is_proof_only_in_a_compacted_topic_that_has_streamed_the_row() {
-        let fate = |row, policy| judge(Absent(V::Compaction), row, policy).fate;
+        let fate = |row, policy| judge(Absent(Absence::Replaced), row, policy).fate;
         assert_eq!(fate(new_row(), Policy::default()), INCOMPARABLE);
         let attached = RowFacts {
             might_be_unstreamed: true,
@@ -316,15 +363,15 @@ mod tests {
         let fate = |answer| judge(answer, new_row(), by_id).fate;
         assert_eq!(fate(Differs(V::DifferentValue)), Delete);
         assert_eq!(fate(Differs(V::DifferentPartition)), Report);
-        assert_eq!(fate(Absent(V::Missing)), Report);
+        assert_eq!(fate(Absent(Absence::Missing)), Report);
     }
 
     #[test]
     fn a_dead_letter_is_proof_only_if_it_was_found() {
         let row = RowFacts::confirmed(Standing::DeadLetter);
         let fate = |answer| judge(answer, row, Policy::default()).fate;
-        assert_eq!(fate(There(V::DeadLetter)), Delete);
-        assert_eq!(fate(Absent(V::MissingDeadLetter)), Report);
+        assert_eq!(fate(There(Proof::DeadLetter)), Delete);
+        assert_eq!(fate(Absent(Absence::MissingDeadLetter)), Report);
         assert_eq!(fate(CannotTell(V::UnseenDeadLetter)), INCOMPARABLE);
     }
 
@@ -338,7 +385,7 @@ mod tests {
             let Judgement { verdict, fate, .. } = judge(answer, row, Policy::default());
             (verdict, fate)
         };
-        let (absent, parked) = (Absent(V::Missing), Keep(KeepReason::Parked));
+        let (absent, parked) = (Absent(Absence::Missing), Keep(KeepReason::Parked));
         let waits = Keep(KeepReason::AwaitingVerification);
         for (answer, standing, progress, expected) in [
             (
@@ -348,7 +395,7 @@ mod tests {
                 (V::Parked, parked),
             ),
             (
-                There(V::Present),
+                There(Proof::Present),
                 Standing::Parked,
                 Progress::Confirmed,
                 (V::Present, parked),
@@ -385,8 +432,8 @@ mod tests {
     #[test]
     fn no_change_clears_a_listed_event() {
         let clears = |reason| judge(There(reason), new_row(), topic(false)).clears_entry();
-        assert!(clears(V::Present) && clears(V::Blanked));
-        assert!(!clears(V::HeadersChanged) && !clears(V::TypeChanged));
-        assert!(!judge(Absent(V::Compaction), new_row(), topic(true)).clears_entry());
+        assert!(clears(Proof::Present) && clears(Proof::Blanked));
+        assert!(!clears(Proof::HeadersChanged) && !clears(Proof::TypeChanged));
+        assert!(!judge(Absent(Absence::Replaced), new_row(), topic(true)).clears_entry());
     }
 }

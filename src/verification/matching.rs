@@ -9,7 +9,7 @@ use super::compaction::CompactionSearch;
 use super::dead_letters;
 use super::fingerprint::{RecordEntry, RecordHasher, RecordKey};
 use super::history::StreamHistory;
-use super::judgement::{Answer, Judgement, Policy, judge};
+use super::judgement::{Answer, Judgement, Policy, Proof, judge};
 use super::names::{EventNames, NameRef};
 use super::records::TopicLog;
 use super::row_entry::{RowEntry, RowFlag};
@@ -93,8 +93,8 @@ impl Matcher<'_> {
             assign(&same_rows, &mut same_records, &mut copies, |row, found| {
                 let log = &self.logs[row.topic as usize];
                 let (answer, records) = match found {
-                    Match::Own(copies) => (Answer::There(Verdict::Present), copies),
-                    Match::Shared(copies) => (Answer::There(Verdict::UnknownOrder), copies),
+                    Match::Own(copies) => (Answer::There(Proof::Present), copies),
+                    Match::Shared(copies) => (Answer::There(Proof::UnknownOrder), copies),
                     Match::Different(other) => (
                         answer::with_other_record(row, other, log),
                         std::slice::from_ref(other),
@@ -139,10 +139,7 @@ impl Matcher<'_> {
             let published_ms = self.history.earliest_publication_ms(inserted_by);
             facts.age_ms = log.read_at_ms.saturating_sub(published_ms);
         }
-        let has_copy = matches!(
-            answer,
-            Answer::There(Verdict::Present | Verdict::UnknownOrder)
-        );
+        let has_copy = matches!(answer, Answer::There(Proof::Present | Proof::UnknownOrder));
         if facts.standing == Standing::DeadLetter && !has_copy {
             answer = (self.letters.get(&row.name).copied()).unwrap_or(dead_letters::UNKNOWN);
         }
