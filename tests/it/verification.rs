@@ -7,4 +7,5 @@ mod false_proof;
 mod locate;
 mod proof;
 mod schedule;
+mod under_writes;
 mod verify;

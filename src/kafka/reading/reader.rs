@@ -60,11 +60,15 @@ impl PartitionReader {
         timed(|| call(consumer))
     }
 
+    /// Starts fetching from these partitions and offsets, and from no others.
     pub(crate) fn assign(&self, from: &TopicPartitionList) -> KafkaResult<()> {
+        // librdkafka keeps a partition paused across assignments. Resuming comes first because it is
+        // synchronous, whereas a new assignment starts its fetchers in the background.
+        self.call(|consumer| consumer.resume(&from.clone()))?;
         self.call(|consumer| consumer.assign(from))
     }
 
-    /// Stops fetching from a partition.
+    /// Stops fetching from a partition until it is assigned again.
     pub(crate) fn pause(&self, topic: &str, partition: i32) -> KafkaResult<()> {
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition(topic, partition);
