@@ -219,6 +219,15 @@ async fn drop_partition(
         "SET LOCAL lock_timeout = '{PARTITION_LOCK_TIMEOUT}'; SET LOCAL statement_timeout = '{PARTITION_SCAN_TIMEOUT}'"
     );
     transaction.batch_execute(&timeouts).await?;
+    // DROP TABLE locks the parent. A migration locks that before its partitions, so the other order could
+    // deadlock. This mode admits writers, but no migration.
+    let parent = "SELECT inhparent::regclass::text FROM pg_inherits WHERE inhrelid = $1";
+    let Some(parent) = transaction.query_opt(parent, &[&heap.oid]).await? else {
+        return Ok(None);
+    };
+    let parent: String = parent.get(0);
+    let lock_parent = format!("LOCK TABLE ONLY {parent} IN SHARE UPDATE EXCLUSIVE MODE");
+    transaction.batch_execute(&lock_parent).await?;
     // The SHARE lock blocks writers until the transaction ends.
     if !lock(&transaction, name, heap, "SHARE").await? {
         return Ok(None);
@@ -229,8 +238,6 @@ async fn drop_partition(
     // Foreign keys that reference the partition would block DROP TABLE. Detaching removes them,
     // provided that no row is referenced.
     if !references.0.is_empty() {
-        let parent = "SELECT inhparent::regclass::text FROM pg_inherits WHERE inhrelid = $1";
-        let parent: String = transaction.query_one(parent, &[&heap.oid]).await?.get(0);
         let detach = format!(
             "SET LOCAL statement_timeout = '{DETACH_TIMEOUT}'; ALTER TABLE {parent} DETACH PARTITION {name}"
         );

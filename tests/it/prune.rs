@@ -707,6 +707,17 @@ fn a_partition_that_receives_a_row_after_its_scan_is_kept() {
 }
 
 #[apply(test)]
+fn pruning_holds_no_partition_while_it_waits_for_a_migration() {
+    let mut env = partitioned();
+    delivered(&mut env, 1).stop();
+    // CREATE TRIGGER takes this lock on the table, and then on each partition.
+    let [table, partition] = ["outbox_event", "past"]
+        .map(|name| format!("LOCK ONLY {name} IN SHARE ROW EXCLUSIVE MODE NOWAIT"));
+    prune_during(&mut env, &table, &partition);
+    assert!(env.value::<bool>("SELECT to_regclass('past') IS NULL"));
+}
+
+#[apply(test)]
 fn only_a_halt_over_a_possible_loss_stops_pruning() {
     let mut env = calm();
     delivered(&mut env, 1).stop();
