@@ -110,7 +110,8 @@ impl StreamHistory {
             let destinations = Destinations::read(client, slot).await?;
             history.earlier_destinations = destinations.earlier(client, config, &row).await?;
             history.mappings = Mappings::read(client, config, &row).await?;
-            history.ages = RowAges::read(client, slot, &row).await?;
+            let ages = RowAges::read(client, slot, &row).await?;
+            history.ages = ages.with_statistics(client, slot).await?;
             history
                 .ages
                 .distrust_before(updates_since(client, config, chronology).await?);

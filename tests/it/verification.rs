@@ -8,4 +8,5 @@ mod locate;
 mod proof;
 mod schedule;
 mod under_writes;
+mod updated_rows;
 mod verify;

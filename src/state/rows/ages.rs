@@ -6,19 +6,33 @@
 //!
 //! Workers keep both in table `outbox_tailer.row_ages`. Without it, a lost record could be mistaken for
 //! one that has expired.
+//!
+//! # Ranges and statistics
+//!
+//! A range covers all tables of a slot, and all rows that were written while it was open. So a table in which
+//! PostgreSQL has counted no UPDATE has none, whatever the ranges say. But a crash or a failover resets that
+//! count, and for the transactions before the reset, a range suffices.
+
+use std::ops::Range;
 
 use serde::Deserialize;
 use tokio_postgres::types::Json;
 
+use super::{verification, watermark};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::time::now_ms;
-use crate::postgres::xid::{FullXid, Xid};
+use crate::postgres::xid::{FullXid, NEXT_XID_SQL, Xid, full_xid};
+use crate::state::milestones;
 use crate::state::slot::position::PositionRow;
+
+const READ: &str = "read the transactions that have updated older rows";
 
 /// The limits keep the row small, because a worker rewrites it often.
 const UPDATES_MAX: usize = 48;
 const STARTS_MAX: usize = 8;
+/// The limit for the ranges while some of them await their pass.
+const UNVERIFIED_UPDATES_MAX: usize = 1000;
 
 /// The default knows nothing about any row.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -33,18 +47,56 @@ pub(crate) struct RowAges {
     /// For each start of a session, the first transaction that no earlier session has published, and the
     /// time in milliseconds since 1970.
     starts: Vec<(FullXid, i64)>,
+    /// The transaction before which PostgreSQL's counts of updates are incomplete. It is not stored.
+    #[serde(skip)]
+    counted_since: FullXid,
 }
 
 impl RowAges {
-    /// Reads the slot's ages, which count only if `row` is as their writer has left it.
+    /// Reads the slot's ages. Unless `row` is as their writer has left it, only the ranges of updates count.
     pub(crate) async fn read(client: &impl Query, slot: &str, row: &PositionRow) -> Result<Self> {
-        let sql = "SELECT jsonb_build_object('epoch', epoch, 'since', since_xid,
-                     'updates', ARRAY(SELECT jsonb_build_array(lower(xids), upper(xids)) FROM unnest(updaters) xids),
-                     'starts', ARRAY(SELECT jsonb_build_array(xid, (extract(epoch FROM at) * 1000)::bigint) FROM unnest(session_xids, session_times) s (xid, at)))
-                   FROM outbox_tailer.row_ages WHERE slot = $1 AND epoch = $2";
-        let what = "read the transactions that have updated older rows";
-        let found = client.optional(what, sql, &[&slot, &row.epoch]).await?;
+        Self::read_for_epoch(client, slot, Some(row.epoch)).await
+    }
+
+    /// Reads the ranges of updates that no takeover explains. Pollers update each row that they publish, until
+    /// a cutover gives the table to the worker.
+    pub(crate) async fn read_since_takeover(client: &impl Query, slot: &str) -> Result<Self> {
+        let sql = format!(
+            "SELECT max({}) FROM outbox_tailer.ownership WHERE slot = $1",
+            full_xid("xmin")
+        );
+        let cut_over: Option<FullXid> = client.one(READ, &sql, &[&slot]).await?;
+        let taken_over = cut_over.max(milestones::takeover(client, slot).await?);
+        let mut ages = Self::read_for_epoch(client, slot, None).await?;
+        ages.updates.retain(|[start, _]| Some(*start) > taken_over);
+        Ok(ages)
+    }
+
+    async fn read_for_epoch(client: &impl Query, slot: &str, epoch: Option<i64>) -> Result<Self> {
+        // After a gap, no session closes an open range. A dump can also bring ranges from another server's future.
+        let sql = format!(
+            "SELECT jsonb_build_object('epoch', epoch, 'since', CASE WHEN epoch = $2 THEN since_xid END,
+                      'updates', ARRAY(SELECT jsonb_build_array(lower(xids), upper(xids)) FROM unnest(
+                        CASE WHEN epoch = $2 THEN updaters ELSE updaters * int8multirange(int8range(0, {NEXT_XID_SQL})) END) xids),
+                      'starts', ARRAY(SELECT jsonb_build_array(xid, (extract(epoch FROM at) * 1000)::bigint)
+                                      FROM unnest(session_xids, session_times) s (xid, at) WHERE epoch = $2))
+             FROM outbox_tailer.row_ages WHERE slot = $1"
+        );
+        let found = client.optional(READ, &sql, &[&slot, &epoch]).await?;
         Ok(found.map(|Json(ages)| ages).unwrap_or_default())
+    }
+
+    /// Reads since when PostgreSQL has counted updates, which [`Self::has_uncounted_update`] needs.
+    pub(crate) async fn with_statistics(mut self, client: &impl Query, slot: &str) -> Result<Self> {
+        if self.has_updates() {
+            let since = watermark::statistics_since(client, slot).await?;
+            self.forget_counts_before(since.unwrap_or(FullXid::ZERO));
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn forget_counts_before(&mut self, xid: FullXid) {
+        self.counted_since = xid;
     }
 
     pub(crate) async fn store(&self, client: &impl Query, slot: &str) -> Result<()> {
@@ -107,8 +159,27 @@ impl RowAges {
         let joined = self.updates.extract_if(.., |[_, end]| *end >= updater);
         let start = joined.map(|[start, _]| start).fold(updater, FullXid::min);
         self.updates.push([start, FullXid::MAX]);
+    }
+
+    /// Merges the oldest ranges if there are too many.
+    pub(crate) async fn shrink(&mut self, client: &impl Query, slot: &str) -> Result<()> {
         if self.updates.len() > UPDATES_MAX {
-            let [_, end] = self.updates.remove(1);
+            let stored = verification::read(client, slot).await?;
+            self.merge_oldest(stored.and_then(|row| row.cursor.compared_before()));
+        }
+        Ok(())
+    }
+
+    /// The rows between two merged ranges can seem to be old, which would hide their loss from a pass. So
+    /// ranges wait for the passes, which have compared the rows before `compared_before`, if any has run.
+    fn merge_oldest(&mut self, compared_before: Option<FullXid>) {
+        while self.updates.len() > UPDATES_MAX {
+            let [_, end] = self.updates[1];
+            let awaits_pass = compared_before.is_some_and(|before| end > before);
+            if awaits_pass && self.updates.len() <= UNVERIFIED_UPDATES_MAX {
+                break;
+            }
+            self.updates.remove(1);
             self.updates[0][1] = end;
         }
     }
@@ -124,6 +195,19 @@ impl RowAges {
     pub(crate) fn may_be_update(&self, xid: FullXid) -> bool {
         let at = self.updates.partition_point(|[_, end]| *end <= xid);
         self.updates.get(at).is_some_and(|[start, _]| *start <= xid)
+    }
+
+    /// Returns whether the stream has shown any update of an older row.
+    pub(crate) fn has_updates(&self) -> bool {
+        !self.updates.is_empty()
+    }
+
+    /// Returns whether one of these transactions can have updated older rows of a table in which PostgreSQL
+    /// counts no update. That is so if a range includes it, and the count was reset afterwards.
+    pub(crate) fn has_uncounted_update(&self, xids: Range<FullXid>) -> bool {
+        let at = self.updates.partition_point(|[_, end]| *end <= xids.start);
+        let uncounted_before = xids.end.min(self.counted_since);
+        (self.updates.get(at)).is_some_and(|[start, _]| xids.start.max(*start) < uncounted_before)
     }
 
     /// Returns whether a confirmed row with this `xmin` has certainly not been updated since the transaction
@@ -181,6 +265,7 @@ mod tests {
         for xid in xids.clone() {
             ages.start(1, xid);
             ages.open_range(xid);
+            ages.merge_oldest(None);
             ages.close_range(xid + 1);
         }
         assert_eq!(
@@ -188,6 +273,39 @@ mod tests {
             (UPDATES_MAX, STARTS_MAX)
         );
         assert!(xids.into_iter().all(|xid| ages.may_be_update(xid)));
+    }
+
+    /// Returns the ages after a job has run in the transactions 10, 20, 30 and so on.
+    fn after_jobs(runs: i64, compared_before: i64) -> RowAges {
+        let mut ages = RowAges::default();
+        ages.start(1, FullXid(1));
+        for xid in (1..=runs).map(|run| FullXid(10 * run)) {
+            ages.open_range(xid);
+            ages.merge_oldest(Some(FullXid(compared_before)));
+            ages.close_range(xid + 1);
+        }
+        ages
+    }
+
+    #[test]
+    fn ranges_are_merged_only_behind_the_passes_unless_there_are_a_thousand() {
+        let between = [15, 25, 35, 45];
+        assert_eq!(inserts(&after_jobs(1000, 5), &between), between);
+        assert_eq!(inserts(&after_jobs(1001, 5), &between), [25, 35, 45]);
+        assert_eq!(inserts(&after_jobs(100, 35), &between), [35, 45]);
+        assert_eq!(after_jobs(100, 2000).updates.len(), UPDATES_MAX);
+    }
+
+    #[test]
+    fn a_range_overrules_the_count_of_updates_only_before_its_reset() {
+        let mut ages = after_jobs(3, 0);
+        let is_uncounted = |ages: &RowAges, xids: Range<i64>| {
+            ages.has_uncounted_update(FullXid(xids.start)..FullXid(xids.end))
+        };
+        assert!(!is_uncounted(&ages, 0..100));
+        ages.forget_counts_before(FullXid(25));
+        let found = [0..10, 10..11, 11..20, 11..100, 21..100].map(|xids| is_uncounted(&ages, xids));
+        assert_eq!(found, [false, true, false, true, false]);
     }
 
     #[test]

@@ -118,9 +118,10 @@ impl KeepReason {
             Self::Parked => list("parked"),
             Self::RepeatedId => Step::run(Command::tailer("verify")),
             Self::Unverified => list("unverified"),
-            Self::Incomparable => {
-                release_step(Command::tailer("unverified --release --incomparable"))
-            }
+            Self::Incomparable => release_step(Command::tailer(
+                "unverified --release --incomparable",
+            ))
+            .followed_by(", such as that of an event that was lost around an UPDATE of older rows"),
             _ => return None,
         })
     }

@@ -36,6 +36,14 @@ pub(crate) struct VerificationCursor {
 }
 
 impl VerificationCursor {
+    /// Returns a transaction id before which all rows have been compared, or `None` if no pass has run.
+    pub(crate) fn compared_before(&self) -> Option<FullXid> {
+        match self.tables.iter().any(VerifiedTable::has_backlog) {
+            true => Some(FullXid::ZERO),
+            false => Some(self.verified_before).filter(|xid| *xid != FullXid::ZERO),
+        }
+    }
+
     /// Returns what passes have recorded of a table. With another id column it counts as another
     /// table, because the ids in `outbox_tailer.unverified` no longer identify its rows.
     pub(crate) fn table(&self, now: &VerifiedTable) -> Option<&VerifiedTable> {

@@ -23,6 +23,7 @@ use crate::postgres::time::now_ms;
 use crate::postgres::xid::FullXid;
 use crate::state::audit::Destinations;
 use crate::state::milestones;
+use crate::state::rows::ages::RowAges;
 use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::standing::Standing;
@@ -70,7 +71,7 @@ pub(super) struct PassTable {
     pub incomparable: Option<Range<FullXid>>,
     /// See [`PassFacts::might_be_unstreamed`].
     pub might_be_unstreamed: bool,
-    /// Whether each new row has the id of the transaction that published it.
+    /// Whether, by the server's statistics, each new row has the id of the transaction that published it.
     pub has_original_xids: bool,
 }
 
@@ -461,6 +462,17 @@ impl Pass<'_> {
         Ok(!now.is_changed_since(verified))
     }
 
+    /// Returns whether the statistics have forgotten an UPDATE among the new rows. Call it before the cursor advances.
+    async fn has_uncounted_update(&self) -> Result<bool> {
+        let Pass { client, slot, .. } = *self;
+        let row = position::require(client, slot).await?;
+        let ages = RowAges::read(client, slot, &row).await?;
+        let ages = ages.with_statistics(client, slot).await?;
+        let stored = verification::read(client, slot).await?;
+        let since = stored.map_or(FullXid::ZERO, |row| row.cursor.verified_before);
+        Ok(ages.has_uncounted_update(since..self.cursor.verified_before))
+    }
+
     /// Compares rows with the new records, and with ever older ones while a row lacks its record.
     async fn search_backwards(
         &mut self,
@@ -485,7 +497,9 @@ impl Pass<'_> {
         for index in 0..self.tables.len() {
             self.tables[index].has_original_xids = self.has_original_xids(index).await?;
         }
-        let are_all_new = is_new && self.tables.iter().all(|table| table.has_original_xids);
+        let are_all_new = is_new
+            && self.tables.iter().all(|table| table.has_original_xids)
+            && !self.has_uncounted_update().await?;
         if !are_all_new || matches!(whole, Search::WholeKeys) {
             return self.search_whole(summary, OPEN, rows, occasion).await;
         }
@@ -572,7 +586,7 @@ impl Pass<'_> {
         };
         let facts = |table: &PassTable| PassFacts {
             old_rows: match occasion {
-                Occasion::New if table.has_original_xids => OldRows::None,
+                Occasion::New if table.has_original_xids => OldRows::Uncounted,
                 Occasion::New | Occasion::Detached(_, false) => OldRows::Changed,
                 _ => OldRows::All,
             },

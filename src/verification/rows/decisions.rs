@@ -14,8 +14,9 @@ use crate::verification::row_entry::RowFlag;
 /// Which of a table's compared rows can be older than the previous pass.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum OldRows {
+    /// Only those whose UPDATE the server's statistics have forgotten.
     #[default]
-    None,
+    Uncounted,
     /// Those that an UPDATE or a rewrite can have given a new transaction id.
     Changed,
     All,
@@ -50,7 +51,11 @@ pub(super) struct TableChanges {
 
 impl TableChanges {
     fn may_be_updated(&self, xid: i64) -> bool {
-        self.has_updates && !self.ages.is_insert(FullXid(xid))
+        self.has_updates && !self.ages.is_insert(FullXid(xid)) || self.is_uncounted_update(xid)
+    }
+
+    fn is_uncounted_update(&self, xid: i64) -> bool {
+        (self.ages).has_uncounted_update(FullXid(xid)..FullXid(xid + 1))
     }
 
     /// Returns a row's transaction id if it is certainly that of the INSERT. An UPDATE, a rewrite or a
@@ -100,7 +105,7 @@ impl TableChanges {
     /// Returns the flags for the [`PassFacts`] of a row.
     pub(super) fn pass_flags(&self, xid: i64) -> u32 {
         let can_be_old = match self.pass.old_rows {
-            OldRows::None => false,
+            OldRows::Uncounted => self.is_uncounted_update(xid),
             OldRows::Changed => !self.is_untouched(xid),
             OldRows::All => true,
         };
@@ -191,6 +196,23 @@ mod tests {
             [20, 30].map(|xid| changes.inserted_by(xid)),
             [None, Some(30)]
         );
+    }
+
+    #[test]
+    fn a_range_of_updates_suffices_once_the_count_was_reset() {
+        let mut changes = TableChanges {
+            has_updates: false,
+            ..updated()
+        };
+        let seems_new = |changes: &TableChanges, xid| {
+            let is_old = CanBeOld.is_in(changes.pass_flags(xid));
+            assert_eq!(is_old, changes.inserted_by(xid).is_none());
+            !is_old
+        };
+        assert!(seems_new(&changes, 20));
+        changes.ages.forget_counts_before(FullXid(25));
+        let found = [19, 20, 24, 25].map(|xid| seems_new(&changes, xid));
+        assert_eq!(found, [true, false, false, true]);
     }
 
     #[test]

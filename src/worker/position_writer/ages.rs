@@ -38,6 +38,7 @@ impl AgeWriter {
             let mut ages = self.stored.clone();
             let next = next_xid(connection.client()).await?;
             (self.updaters.iter()).for_each(|updater| ages.open_range(updater.before(next)));
+            ages.shrink(connection.client(), &connection.slot).await?;
             self.replace(connection, ages).await?;
             self.updaters.clear();
         }

@@ -106,3 +106,12 @@ pub fn restore_a_copy(witness: &str) -> TestEnv {
     env.move_to(Arc::new(copy));
     env
 }
+
+/// Crashes and restarts the test's own server, which resets its statistics.
+pub fn crash(env: &mut TestEnv) {
+    // Otherwise the slot would fall back, and the worker would stream some events again.
+    env.sql("CHECKPOINT");
+    env.postgres.stop("immediate");
+    env.postgres.start_again();
+    env.client = env.connect();
+}
