@@ -215,7 +215,14 @@ async fn replace_slot(
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(sender.check_encoding(rows)).await?;
     files.check_unchanged(&interruptible(lock_tables(&transaction, &config.tables)).await?)?;
-    let search = missing::find_missing(rows, &transaction, &now, &mut report, &mut assessment);
+    let search = missing::find_missing(
+        rows,
+        client,
+        &transaction,
+        &now,
+        &mut report,
+        &mut assessment,
+    );
     let omitted = interruptible(search).await?;
     if plan.automatic.is_some() {
         report.log_missing();
@@ -255,7 +262,7 @@ async fn replace_slot(
         quarantine::discard_earlier_recoveries(client, ctx.slot_name()).await?;
     }
     interruptible(rows.store_forks(client)).await?;
-    interruptible(sender.publish(rows, &transaction, &mut report)).await?;
+    interruptible(sender.publish(rows, client, &transaction, &mut report)).await?;
     let baseline = interruptible(Baseline::read(rows, &transaction)).await?;
     for table in rows.tables.iter().filter(|_| moves_entries) {
         if let Some(former) = plan.former_table(&now, &table.name) {
@@ -295,7 +302,7 @@ async fn replace_slot(
         now: &descriptor,
     };
     interruptible(examination.reassess()).await?;
-    interruptible(sender.publish(rows, &transaction, &mut report)).await?;
+    interruptible(sender.publish(rows, client, &transaction, &mut report)).await?;
     let old_slot = old_slot::check(rows, &transaction, &now, Some(temporary.point))
         .await?
         .map_err(|deleted| match plan.automatic {

@@ -3,16 +3,24 @@
 //! Only the key and the id can still show that a record is such a row's. They suffice if the id cannot
 //! have named another event. A failover can issue any id from a sequence again, so the callers also check
 //! the record against the [forks](crate::core::fork).
+//!
+//! If Kafka lacks the record, the row cannot replace it. So `recover` and `repair` publish a blank payload
+//! only on request, unless nothing is known to update its table.
+
+use tokio::time::Instant;
 
 use super::reading::READ_TABLE;
 use super::reused_ids::numbered_table;
+use super::rows::StoredTable;
 use crate::config::{Config, TableConfig};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::postgres::xid::Xid;
+use crate::postgres::catalog::row_filters::was_updated;
+use crate::postgres::xid::{FullXid, Xid};
 use crate::state::chronology::Chronology;
 use crate::state::milestones;
+use crate::state::rows::ages::RowAges;
 
 /// Returns the SQL condition, never NULL, that the payload of row `r` is NULL, empty or `{}`.
 pub(crate) fn is_blank(event: &EventSql) -> String {
@@ -22,6 +30,30 @@ pub(crate) fn is_blank(event: &EventSql) -> String {
         "(CASE WHEN pg_column_size({payload}) > 32 THEN false ELSE {} IN ('', '{{}}', E'\\\\x', E'\\\\x7b7d') END)",
         output(payload)
     )
+}
+
+/// Returns whether a blank payload in this table might have replaced the committed one, because the table is
+/// known to be updated. A crash or a failover alone is no evidence.
+///
+/// A negative answer can wait until `counted_at`, when PostgreSQL has counted the latest updates.
+pub(crate) async fn is_possible(
+    client: &impl Query,
+    slot: &str,
+    settings: &TableConfig,
+    table: &StoredTable,
+    counted_at: Instant,
+) -> Result<bool> {
+    // With `empty_payload = "tombstone"`, blanks are events.
+    if settings.tombstones {
+        return Ok(false);
+    }
+    let ages = RowAges::read_since_takeover(client, slot).await?;
+    let ages = ages.with_statistics(client, slot).await?;
+    if ages.has_uncounted_update(FullXid::ZERO..FullXid::MAX) {
+        return Ok(true);
+    }
+    let pollers_explain_count = table.standings.owner_column.is_some() && !ages.has_updates();
+    Ok(!pollers_explain_count && was_updated(client, table.oid, counted_at).await?)
 }
 
 /// Returns whether a table takes its ids from a sequence that has not started again since the stream was set

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
-use tokio_postgres::Transaction;
+use tokio_postgres::{Client, Transaction};
 
 use crate::core::fork::{RowOrigin, is_random_id};
 use crate::core::outbox_config::Time;
@@ -41,6 +41,7 @@ use crate::state::slot::recovery::{RewrittenTable, rewritten_tables};
 /// Returns the events that the operator leaves unpublished, and that must be recorded.
 pub(super) async fn find_missing(
     rows: &mut OutboxRows<'_>,
+    client: &Client,
     transaction: &Transaction<'_>,
     now: &Descriptor,
     report: &mut RecoveryReport,
@@ -82,6 +83,7 @@ pub(super) async fn find_missing(
         tables: Vec::new(),
         without_values: Vec::new(),
         unidentifiable: Vec::new(),
+        blank: Vec::new(),
         rows,
         transaction,
     };
@@ -118,13 +120,14 @@ pub(super) async fn find_missing(
         renumbered: search.renumbered,
         has_start: search.since.is_some(),
         unidentifiable: search.unidentifiable,
+        blank: search.blank,
         found: &search.found,
         rows: search.rows,
         report,
         assessment,
         listed: Vec::new(),
     };
-    decision.make(transaction).await
+    decision.make(client, transaction).await
 }
 
 /// Identifies the version of row `r` that a snapshot sees.
@@ -158,6 +161,8 @@ struct Search<'a, 'r> {
     since: Option<SystemTime>,
     /// The events that cannot be identified in a topic, with the name of their table.
     unidentifiable: Vec<(String, Vec<Digest>)>,
+    /// For each table, the events whose payload is blank.
+    blank: Vec<Vec<Digest>>,
 }
 
 impl Search<'_, '_> {
@@ -209,21 +214,28 @@ impl Search<'_, '_> {
         }
         let (labels, found) = (&mut self.rows.labels[table], &mut self.found);
         let sql = format!(
-            "SELECT {}, {}, {is_sealed}, {any_value}, {is_passed}, {is_rewritten}, {is_updated}, {} FROM {} WHERE {condition}",
+            "SELECT {}, {}, {is_sealed}, {any_value}, {is_passed}, {is_rewritten}, {is_updated}, {}, {} FROM {} WHERE {condition}",
             event.digest(),
             full_xid("r.xmin"),
+            blanked::is_blank(event),
             labels.select_list(),
             stored.from
         );
-        const LABEL: usize = 7;
+        const LABEL: usize = 8;
         let has_avro_values = config.tables[table].payload_schema.is_some();
         let mut rows = Scan::start(transaction, &sql).await?;
-        let (mut nameless, mut has_values) = (Vec::new(), false);
+        let (mut nameless, mut blank, mut has_values) = (Vec::new(), Vec::new(), false);
         while let Some(row) = rows.next().await? {
             self.rows.progress.count_one();
             let event = digest_of(&row, 0);
-            let [is_sealed, any_value, is_passed, is_rewritten, is_updated]: [bool; 5] =
-                [2, 3, 4, 5, 6].map(|at| row.get(at));
+            let [
+                is_sealed,
+                any_value,
+                is_passed,
+                is_rewritten,
+                is_updated,
+                is_blank,
+            ]: [bool; 6] = [2, 3, 4, 5, 6, 7].map(|at| row.get(at));
             let (key, id): (Option<&[u8]>, Option<&[u8]>) = (row.get(LABEL), row.get(LABEL + 1));
             let [key_text, id_text] = [key, id].map(|bytes| bytes.map(String::from_utf8_lossy));
             let (key_text, id_text) = (key_text.as_deref(), id_text.unwrap_or_default());
@@ -236,6 +248,7 @@ impl Search<'_, '_> {
                 continue;
             }
             self.rows.events.add_row(event, is_sealed);
+            blank.extend(is_blank.then_some(event));
             let Some(label) = labels.read(&row, LABEL).filter(|_| !is_sealed) else {
                 continue;
             };
@@ -278,6 +291,7 @@ impl Search<'_, '_> {
             topic.updated.extend(is_updated.then_some(event));
             topic.has_counted_updates |= is_counted && !has_pollers;
         }
+        self.blank.push(blank);
         if !nameless.is_empty() && is_checked {
             self.unidentifiable.push((stored.name.clone(), nameless));
         }

@@ -58,6 +58,15 @@ pub(super) fn order_choices() -> [Step; 2] {
     .map(|text| Step::new(text).lossy())
 }
 
+/// Returns the steps for events whose payload might have been blanked.
+pub(super) fn blank_choices() -> [Step; 3] {
+    [
+        Step::new("if an UPDATE has blanked them, stop what does that, restore their payloads, and run this command again"),
+        Step::new("or, to leave them unpublished and listed in outbox_tailer.not_streamed, add --omit-unproven").lossy(),
+        Step::new("or, only if they were committed with a blank payload, add --repeat-unproven").lossy(),
+    ]
+}
+
 /// A value for `--since` that precedes every transaction of the gap, if a watermark provides one.
 pub(super) struct SafeBound(Option<String>);
 

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tokio_postgres::Transaction;
+use tokio_postgres::{Client, Transaction};
 
-use crate::core::Diagnostic;
+use crate::core::{Diagnostic, Step};
 use crate::core::{outbox_config::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
 use crate::error::{Cause, Destructive, Error, Result};
-use crate::outbox::{reading::Scan, records::digest_of};
+use crate::outbox::{blanked, reading::Scan, records::digest_of};
 use crate::output::note;
 use crate::postgres::{catalog::descriptor::Descriptor, encoding::Utf8Converter};
 use crate::recovery::{plan::RecoveryPlan, report::RecoveryReport, rows::OutboxRows, skips::Skips};
@@ -93,6 +93,7 @@ impl Republisher {
     pub(super) async fn publish(
         &mut self,
         rows: &mut OutboxRows<'_>,
+        client: &Client,
         transaction: &Transaction<'_>,
         report: &mut RecoveryReport,
     ) -> Result<()> {
@@ -106,9 +107,11 @@ impl Republisher {
         // The numbers of the rows that precede a delivered event of their key, with that key.
         let mut overtaken = Vec::new();
         rows.events.rewind();
-        for table in &rows.tables {
-            let digest = format!(", {}", table.standings.event.digest());
-            let sql = table.select_with_unconvertible(&digest, &rows.unproven(table));
+        for (at, table) in rows.tables.iter().enumerate() {
+            let event = &table.standings.event;
+            let more = format!(", {}, {}", event.digest(), blanked::is_blank(event));
+            let sql = table.select_with_unconvertible(&more, &rows.unproven(table));
+            let mut allows_blank = rows.plan.args.unproven.repeat_unproven;
             let mut scan = Scan::start(transaction, &sql).await?;
             // The key of the last event published here, and the number of its first row since a
             // delivered one.
@@ -132,6 +135,13 @@ impl Republisher {
                         overtaken.push((first..=self.publisher.rows(), (table.oid, key)));
                     }
                     continue;
+                }
+                // The doubts have covered only the rows from before the recovery.
+                if row.get(table.columns.len() + 2) && !allows_blank {
+                    if rows.may_be_blanked(client, at).await? {
+                        return Err(blanked_meanwhile(&table.name));
+                    }
+                    allows_blank = true;
                 }
                 run = run.or_else(|| Some((key?.to_vec(), self.publisher.rows() + 1)));
                 let mut values = Vec::new();
@@ -233,4 +243,16 @@ impl Republisher {
             .with_hint("once the row, the limit or the schema is corrected, run this command again")
             .or_give_up("or, as a last resort", Destructive::SkipRows(names)))
     }
+}
+
+/// Returns the error for a blank payload that has appeared since the topics were searched. The next run searches
+/// them for that event too.
+fn blanked_meanwhile(table: &str) -> Error {
+    let repeat =
+        "or, only if the application commits events with a blank payload, add --repeat-unproven";
+    Error::transient(format!(
+        "a row of table {table} got a blank payload during the recovery"
+    ))
+    .with_hint("pause the job that blanks payloads, and run `outbox-tailer recover` again")
+    .with_step(Step::new(repeat).lossy())
 }

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use tokio::time::Instant;
 use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, qualified};
 use crate::core::{Sources, Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
+use crate::outbox::blanked;
 use crate::outbox::order::TransactionOrder;
 use crate::outbox::reading::Scan;
 use crate::outbox::records::{Digest, digest_of};
@@ -20,7 +22,8 @@ use crate::outbox::{
 };
 use crate::output::note;
 use crate::postgres::Query;
-use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters};
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 use crate::recovery::withheld::{EntryMatcher, WithheldRows};
 use crate::recovery::{plan::RecoveryPlan, progress::ProgressTracker, skips::Skips};
@@ -48,6 +51,8 @@ pub(super) struct OutboxRows<'a> {
     exact_witness: Option<WitnessRecord>,
     /// Whether the server is on another timeline than the position row.
     pub was_promoted: bool,
+    /// When PostgreSQL's statistics include every UPDATE from before the recovery.
+    counted_at: Instant,
     pub events: Deliveries,
     pub skips: Skips<'a>,
     pub withheld: WithheldRows,
@@ -99,6 +104,7 @@ impl<'a> OutboxRows<'a> {
             is_witness_ahead: false,
             exact_witness: None,
             was_promoted: false,
+            counted_at: Instant::now() + STATISTICS_DELAY,
             events: Deliveries::default(),
             skips: Skips::new(&plan.args.skip, config.tables.len()),
             withheld: WithheldRows::default(),
@@ -222,6 +228,15 @@ impl<'a> OutboxRows<'a> {
     /// Works like [`Self::unproven`], but excludes the rows that cannot be converted to UTF-8.
     pub(super) fn condition(&self, table: &StoredTable) -> String {
         table.without_unconvertible(&self.unproven(table))
+    }
+
+    /// Returns whether a blank payload in the table with this index needs the operator's decision.
+    pub(super) async fn may_be_blanked(&self, client: &Client, at: usize) -> Result<bool> {
+        let (slot, settings) = (&self.config.postgres.slot, &self.config.tables[at]);
+        // A stopped poller would have published its backlog as it is now.
+        Ok(self.plan.backlog.is_none()
+            && blanked::is_possible(client, slot, settings, &self.tables[at], self.counted_at)
+                .await?)
     }
 
     /// Fails if a key has several missing events whose order is unknown. Call it before anything is

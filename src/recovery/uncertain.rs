@@ -1,8 +1,8 @@
-//! Decides what becomes of the missing events that might have been published before.
+//! Decides what becomes of the missing events that might have been published before, or blanked since.
 
 use std::collections::HashSet;
 
-use tokio_postgres::Transaction;
+use tokio_postgres::{Client, Transaction};
 
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Diagnostic, Step, recovery::Decline};
@@ -11,9 +11,20 @@ use crate::outbox::reading::Scan;
 use crate::outbox::records::{Digest, digest_of};
 use crate::output::note;
 use crate::recovery::assessment::{Assessment, Doubt};
-use crate::recovery::omissions::{SafeBound, choices, order_choices};
+use crate::recovery::omissions::{SafeBound, blank_choices, choices, order_choices};
 use crate::recovery::{compaction::Superseded, deliveries::Delivery, topics::Findings};
 use crate::recovery::{report::RecoveryReport, restarts, rows::OutboxRows};
+
+/// What is unknown about some missing events.
+#[derive(Clone, Copy, PartialEq)]
+enum Question {
+    /// Whether they are old enough to have left their topic. Only this one is answered by `--since`.
+    Age,
+    /// Whether they would roll their key back.
+    Order,
+    /// Whether their blank payload is the committed one.
+    Payload,
+}
 
 /// Turns the results of the search into omissions and doubts.
 pub(super) struct Decision<'a, 'r> {
@@ -21,6 +32,8 @@ pub(super) struct Decision<'a, 'r> {
     pub found: &'a Findings,
     /// The events that cannot be identified in a topic, with the name of their table.
     pub unidentifiable: Vec<(String, Vec<Digest>)>,
+    /// For each table, the events whose payload is blank.
+    pub blank: Vec<Vec<Digest>>,
     /// The events that can have been published with the id of another column.
     pub renumbered: Vec<Digest>,
     /// Whether a time is known before which none of the events was published.
@@ -36,7 +49,11 @@ pub(super) struct Decision<'a, 'r> {
 
 impl Decision<'_, '_> {
     /// Returns [`Self::listed`].
-    pub(super) async fn make(mut self, transaction: &Transaction<'_>) -> Result<Vec<Digest>> {
+    pub(super) async fn make(
+        mut self,
+        client: &Client,
+        transaction: &Transaction<'_>,
+    ) -> Result<Vec<Digest>> {
         self.check_avro_keys()?;
         let mut never_streamed = self.rows.find_copied_not_streamed(transaction).await?;
         never_streamed.retain(|event| self.is_missing(*event));
@@ -49,26 +66,27 @@ impl Decision<'_, '_> {
         self.keep_probably_superseded(superseded.probable);
         self.ask_about_expired();
         for (topic, events) in superseded.possible {
-            self.ask(events, false, |count| {
+            self.ask(events, Question::Order, |count| {
                 format!(
                     "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown; if a key was deleted and created again, the deletion would come last in revision order, and a compacted topic would keep it",
                     counted_as(count, "event is", "events are")
                 )
             });
         }
-        self.ask(superseded.recreated, false, |count| {
+        self.ask(superseded.recreated, Question::Order, |count| {
             format!(
                 "{} a key that appears to have been deleted and created again: in revision order, the deletion would come last, and a compacted topic would keep it",
                 counted_as(count, "event has", "events have")
             )
         });
         let restarted = restarts::find(self.rows, transaction, topics).await?;
-        self.ask(restarted, false, |count| {
+        self.ask(restarted, Question::Order, |count| {
             format!(
                 "{} a key that appears to have been deleted and created again, because another event already has its first revision: in revision order, the deletion would come last",
                 counted_as(count, "event has", "events have")
             )
         });
+        self.ask_about_blanked(client).await?;
         self.report_repeats();
         Ok(self.listed)
     }
@@ -178,12 +196,11 @@ impl Decision<'_, '_> {
     }
 
     /// Adds a doubt about those of `events` that are missing, and omits them if the operator has
-    /// chosen that. `is_about_age`: `--since` answers it; otherwise it is about their order.
-    /// `describe` takes their number.
+    /// chosen that. `describe` takes their number.
     fn ask(
         &mut self,
         mut events: Vec<Digest>,
-        is_about_age: bool,
+        question: Question,
         describe: impl Fn(usize) -> String,
     ) {
         events.retain(|event| self.is_missing(*event));
@@ -194,14 +211,15 @@ impl Decision<'_, '_> {
         }
         let (plan, mut finding) = (self.rows.plan, Diagnostic::new(describe(events.len())));
         let options = &plan.args.unproven;
-        let is_bounded = is_about_age && options.since.is_some();
+        let is_bounded = question == Question::Age && options.since.is_some();
         let is_chosen = is_bounded || options.repeat_unproven || options.omit_unproven;
         if !is_chosen && plan.automatic.is_none() {
-            finding = match is_about_age {
-                true => finding
+            finding = match question {
+                Question::Age => finding
                     .with_step(self.safe_bound.step())
                     .with_steps(choices(self.may_be_compacted(&events))),
-                false => finding.with_steps(order_choices()),
+                Question::Order => finding.with_steps(order_choices()),
+                Question::Payload => finding.with_steps(blank_choices()),
             };
         }
         let doubt = Doubt::new(Decline::UnknownDelivery, finding);
@@ -222,7 +240,7 @@ impl Decision<'_, '_> {
     /// Asks about the events whose records cannot be found, or might have left their topic.
     fn ask_about_expired(&mut self) {
         for (table, events) in std::mem::take(&mut self.unidentifiable) {
-            self.ask(events, true, |count| {
+            self.ask(events, Question::Age, |count| {
                 format!(
                     "{} of table {table} cannot be looked up in Kafka, because the records contain only the length of the event id",
                     counted(count, "event")
@@ -230,7 +248,7 @@ impl Decision<'_, '_> {
             });
         }
         let renumbered = std::mem::take(&mut self.renumbered);
-        self.ask(renumbered, true, |count| {
+        self.ask(renumbered, Question::Age, |count| {
             format!(
                 "{} not in the topic but might have been published with another id, because the id column was replaced",
                 counted_as(count, "event is", "events are")
@@ -238,7 +256,7 @@ impl Decision<'_, '_> {
         });
         let found = self.found;
         if !(self.is_proven() || self.has_start || found.has_all_records()) {
-            return self.ask(self.rows.events.missing_events(), true, |count| {
+            return self.ask(self.rows.events.missing_events(), Question::Age, |count| {
                 format!(
                     "{} not in the topic but might have been published earlier: the topic no longer has all of its records, and no watermark shows which rows Kafka has acknowledged",
                     counted_as(count, "event is", "events are")
@@ -248,13 +266,31 @@ impl Decision<'_, '_> {
         for (name, topic) in found.topics.iter().filter(|(_, topic)| topic.is_incomplete) {
             let old = topic.expired.iter().chain(&topic.rewritten).copied();
             let old = Vec::from_iter(old.filter(|event| self.has_no_record(*event)));
-            self.ask(old, true, |count| {
+            self.ask(old, Question::Age, |count| {
                 format!(
                     "{} not in topic {name} but might have been published earlier: retention or compaction has removed records",
                     counted_as(count, "event is", "events are")
                 )
             });
         }
+    }
+
+    /// Asks about the missing events whose payload is blank, in the tables that are known to be updated.
+    async fn ask_about_blanked(&mut self, client: &Client) -> Result<()> {
+        for (at, events) in std::mem::take(&mut self.blank).into_iter().enumerate() {
+            if events.iter().any(|event| self.is_missing(*event))
+                && self.rows.may_be_blanked(client, at).await?
+            {
+                let table = self.rows.tables[at].name.clone();
+                self.ask(events, Question::Payload, |count| {
+                    format!(
+                        "{} a blank payload, which might not be the committed one, because rows of table {table} get updated",
+                        counted_as(count, "missing event has", "missing events have")
+                    )
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Fails if records with unreadable keys might be those of missing events, unless the operator

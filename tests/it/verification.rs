@@ -1,6 +1,7 @@
 //! Compares stored rows with their records.
 
 mod advice;
+mod blanked;
 mod continuous;
 mod false_alarm;
 mod false_proof;

@@ -2,18 +2,26 @@
 //!
 //! Only the selected stored rows show which events will arrive after newer ones of their key. Newer
 //! events whose rows were pruned are not considered.
+//!
+//! It leaves out an event whose payload an UPDATE might have blanked, because that row cannot replace the record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::backfill::backfill;
 use crate::cli::args::RepairArgs;
 use crate::config::Config;
 use crate::core::{Diagnostic, Step, plural::counted, quote::Command};
 use crate::error::{Error, Refusal, Result};
+use crate::outbox::{blanked, reading::READ_TABLE, rows::StoredTable};
 use crate::output::{outln, print};
+use crate::postgres::Query;
+use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
 use crate::republish::backfill::rollback::{self, Destination};
 use crate::republish::backfill::{args::BackfillArgs, plan::topics};
+use crate::state::context::Context;
 use crate::state::undelivered::not_streamed;
 use crate::verification::unlisting::unlist_present;
 use crate::verification::verdict::{Verdict, VerdictClass};
@@ -26,6 +34,7 @@ const LISTED_MAX: usize = 20;
 
 pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     config.require_table("repair")?;
+    let counted_at = Instant::now() + STATISTICS_DELAY;
     let summary = verification::verify(
         config,
         &args.selection,
@@ -78,19 +87,21 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         );
     }
 
-    let events = Vec::from_iter((summary.events.iter()).filter(|event| is_repaired(event.verdict)));
-    let listed = if args.dry_run { EVENTS_MAX } else { LISTED_MAX };
-    for event in events.iter().take(listed) {
-        outln!("{}: {event}", event.verdict.class().label());
-    }
-    if events.len() > listed {
-        outln!("and {} more", events.len() - listed);
-    }
-
     let mut by_table: BTreeMap<&str, Vec<&ComparedEvent>> = BTreeMap::new();
-    for &event in &events {
+    for event in (summary.events.iter()).filter(|event| is_repaired(event.verdict)) {
         by_table.entry(&event.table).or_default().push(event);
     }
+    let mut blanked = Vec::new();
+    for (table, events) in &mut by_table {
+        let found = find_blanked(config, &backfill_args(args, table, events), counted_at).await?;
+        blanked.extend(events.extract_if(.., |event| found.contains(&identity(event))));
+    }
+    by_table.retain(|_, events| !events.is_empty());
+    let events = Vec::from_iter(by_table.values().flatten().copied());
+    let listed = if args.dry_run { EVENTS_MAX } else { LISTED_MAX };
+    list(&events, listed, |event| event.verdict.class().label());
+    list(&blanked, listed, |_| "blank payload, left out".to_owned());
+
     let mut destinations = Vec::new();
     for (table, events) in &by_table {
         destinations.push(Destination {
@@ -135,7 +146,79 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         .because("the rows were deleted or changed after the comparison, or backfill omits them")
         .with_hint("save the list of events above, because verify cannot report a deleted row"));
     }
-    Ok(())
+    match blanked.first() {
+        Some(first) if !args.dry_run => Err(blanked_refusal(blanked.len(), &first.table)),
+        _ => Ok(()),
+    }
+}
+
+/// Prints up to `limit` events, each after its label.
+fn list(events: &[&ComparedEvent], limit: usize, label: fn(&ComparedEvent) -> String) {
+    for event in events.iter().take(limit) {
+        outln!("{}: {event}", label(event));
+    }
+    if events.len() > limit {
+        outln!("and {} more", events.len() - limit);
+    }
+}
+
+/// Returns the [`identity`] of each event of a backfill whose payload an UPDATE might have blanked.
+async fn find_blanked(
+    config: &Config,
+    args: &BackfillArgs,
+    counted_at: Instant,
+) -> Result<BTreeSet<(String, String)>> {
+    let config = &args.selection.restrict(config)?;
+    let ctx = Context::open(config, &[], args.dry_run, args.wait).await?;
+    let (client, slot, settings) = (ctx.client(), ctx.slot_name(), &config.tables[0]);
+    let oid = ctx.describe().await?.require_oid(&settings.name())?;
+    let table = StoredTable::read(client, slot, settings, oid).await?;
+    let sql = format!(
+        "SELECT format('%s', {}), format('%s', {}) FROM {} WHERE {} AND {}",
+        table.id,
+        table.key,
+        table.from,
+        args.selection.condition(client, &table).await?,
+        blanked::is_blank(&table.standings.event)
+    );
+    ctx.disable_statement_timeout().await?;
+    let mut blank: Vec<(String, String)> = client.rows(READ_TABLE, &sql, &[]).await?;
+    if !blank.is_empty()
+        && !blanked::is_possible(client, slot, settings, &table, counted_at).await?
+    {
+        blank.clear();
+    }
+    Ok(BTreeSet::from_iter(blank))
+}
+
+fn blanked_refusal(count: usize, table: &str) -> Error {
+    let backfill = Command::tailer("backfill --id EVENT_ID").option("--table", table);
+    let publish = Step::with(
+        "or, only if an event was committed with a blank payload, run",
+        backfill,
+    );
+    Error::refusal(
+        Refusal::Gap,
+        format!(
+            "did not republish {} with a blank payload",
+            counted(count, "event")
+        ),
+    )
+    .because("rows of the table get updated, so the committed payload might be gone")
+    .with_hint("if an UPDATE has blanked the payloads, restore them, and run this command again")
+    .with_step(publish.giving_up("publishes the row as it is now, behind newer events"))
+    .with_step(release_blank_step(table))
+}
+
+fn release_blank_step(table: &str) -> Step {
+    let release = Command::tailer("unverified --release --id EVENT_ID")
+        .option("--table", table)
+        .option("--reason", "blanked");
+    Step::with(
+        "or, if a payload is lost and continuous verification has listed its event, run",
+        release,
+    )
+    .giving_up("lets prune delete the row unpublished")
 }
 
 fn identity(event: &ComparedEvent) -> (String, String) {
