@@ -26,7 +26,7 @@ fn wait_for_metric(worker: &mut Worker, line: &str) {
 #[before_release]
 fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     let mut env = text_outbox("");
-    let before = env.run(&["check"]);
+    let before = env.run_ok(&["check"]);
     assert!(
         !before.stdout.contains("not_streamed")
             && !env.run(&["status"]).stdout.contains("not_streamed")
@@ -46,7 +46,7 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
         )),
         "{added}"
     );
-    assert_eq!(env.run(&["check"]).code, before.code);
+    env.run_ok(&["check"]);
 
     let is_reported = |env: &TestEnv, events: i64| {
         let status = eventually("PostgreSQL answers", || {
