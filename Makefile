@@ -1,4 +1,4 @@
-# The scripts in scripts/ download and start all servers under .dev/; see CONTRIBUTING.md.
+# The scripts in scripts/ download and start all servers under .dev/; see docs/testing.md.
 
 .PHONY: help demo check test test-rest coverage differential model sim fuzz torture bench bench-instructions dist image check-install check-fresh-machine clean
 

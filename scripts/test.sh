@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # make check: runs formatting, Clippy and the tests that need no server. It downloads nothing but crates.
 # make test: runs the tests that need no server, the essential ones on real servers, and a short torture.
-#   Without conda, the run is partial: see CONTRIBUTING.md.
+#   Without conda, the run is partial: see docs/testing.md.
 # make test-rest: runs the other default tests on real servers, and checks formatting, Clippy, docs, dependencies and scripts.
 # make test ALL=1: runs both, and everything that is long: pre-release tests, mutants, more histories and more tortures.
-# make test ALL=1 SHARD=k/n: runs only the k-th of n shares of what is long.
+# make test ALL=1 SHARD=k/n: runs only the k-th of n shares of what is long. The last of several has one slow test.
 # Each suite has a time budget in minutes. Exceeding it only prints a warning, because the machine might be busy.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -239,24 +239,26 @@ rest() {
     wait "$checking" || echo "lints and the core" >>"$failed"
 }
 
+# The number of shards that share the work. tests/it/shards.rs gives the last of several to one test.
+sharing=$((n > 1 ? n - 1 : 1))
+
 # Succeeds if this shard has item number $1, counted from 0.
-is_mine() { (($1 % n + 1 == k)); }
+is_mine() { (($1 % sharing + 1 == k)); }
+
+long_server_tests() { suite "real servers, shard $shard" "$1" env OUTBOX_SHARD="$shard" cargo test --test it --features "$features"; }
 
 long_share() {
-    local patch name number=0 mutants=() histories=$((10000 / n))
-    for patch in tests/sim/mutants/*.patch; do
-        name=$(basename "$patch" .patch)
-        if is_mine "$(cksum <<<"$name" | cut -d ' ' -f 1)"; then mutants+=("$name"); fi
-    done
-    # Each of these builds the program, so the shards take turns.
-    for patch in tests/it/mutants/*.patch; do
+    local patch number=0 mutants=() histories=$((10000 / sharing))
+    suite "fetch servers" 3 fetch
+    if ((k > sharing)); then long_server_tests 25; return; fi
+    # Each mutant needs a build, so the shards take turns.
+    for patch in tests/{it,sim}/mutants/*.patch; do
         if is_mine $((number++)); then mutants+=("$(basename "$patch" .patch)"); fi
     done
-    suite "fetch servers" 3 fetch
     suite "simulated histories" 5 env SEED=$((10001 + (k - 1) * histories)) SEEDS=$histories \
         cargo test --quiet --no-default-features --test sim
-    if [ ${#mutants[@]} -gt 0 ]; then suite "mutation tests" $((60 / n + 3)) scripts/mutants.sh "${mutants[@]}"; fi
-    suite "real servers, shard $shard" $((40 / n + 10)) env OUTBOX_SHARD="$shard" cargo test --test it --features "$features"
+    if [ ${#mutants[@]} -gt 0 ]; then suite "mutation tests" $((60 / sharing + 3)) scripts/mutants.sh "${mutants[@]}"; fi
+    long_server_tests $((120 / sharing + 10))
     if is_mine 0; then
         suite "torture with streamed transactions" 3 torture STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=1
     fi

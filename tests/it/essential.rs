@@ -1,7 +1,7 @@
 //! The server tests of `make test`. `make test-rest` runs the other default tests.
 
 /// One of its tables names the test of each promise.
-const TESTING_PAGE: &str = include_str!("../../CONTRIBUTING.md");
+const TESTING_PAGE: &str = include_str!("../../docs/testing.md");
 
 /// The main paths of the commands. A run fails if it has left out a command.
 const COMMANDS: [&str; 18] = [

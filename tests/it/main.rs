@@ -4,8 +4,8 @@
 //! [`support::skips`].
 //!
 //! `OUTBOX_PART=essential` selects the [`essential`] tests, and `OUTBOX_PART=rest` the other default
-//! tests. Variants, large volumes and other server versions are
-//! marked `#[before_release]`. They run with `OUTBOX_SHARD=k/n`, or when a filter names them.
+//! tests. Slow tests, variants of another test's path, large volumes and other server versions are
+//! marked `#[before_release]`. They run in the [`shards`], with `OUTBOX_SHARD=k/n`, or when a filter names them.
 //!
 //! The tests in [`both_senders`] have a second trial, with the other sender. `OUTBOX_PART=builtin` selects
 //! the default tests' trials with the built-in sender, and `OUTBOX_PART=builtin-long` those of the others.
@@ -99,8 +99,10 @@ mod republish;
 mod scenarios;
 mod security;
 mod setup;
+mod shards;
 mod verification;
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::panic::{catch_unwind, resume_unwind};
@@ -108,8 +110,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Completion, Trial};
-use sha2::{Digest as _, Sha256};
 
+use shards::Shard;
 use support::sender::Sender;
 
 impl Test {
@@ -159,25 +161,13 @@ impl Test {
             .split('|')
             .any(|part| name == part || !is_exact && name.contains(part))
     }
-
-    /// Returns whether the test is in shard `k/n` of the pre-release tests. That depends only on its
-    /// name. The tests that build earlier releases share a shard, because that takes minutes.
-    /// The long model test is in every shard, with other seeds.
-    fn is_in_shard(&self, shard: &str) -> bool {
-        let (k, n) = shard.split_once('/').expect("OUTBOX_SHARD is k/n");
-        let [k, n] = [k, n].map(|number| number.parse::<u32>().expect("OUTBOX_SHARD is k/n"));
-        let name = self.full_name();
-        let needs_release = self
-            .unless
-            .is_some_and(|(name, _)| name.ends_with("::no_release"));
-        let hash = Sha256::digest(if needs_release { "releases" } else { &name });
-        let hash = u32::from_be_bytes(*hash.first_chunk().unwrap());
-        self.is_long() && (hash % n + 1 == k || name.ends_with("_in_many_histories"))
-    }
 }
 
 /// The tests of each group share a broker while any of them runs, so they are not spread out.
 const GROUPS_WITH_A_BROKER: [&str; 2] = ["security::acls::", "security::logins::"];
+
+/// A test that takes this long starts before the others, so that the run does not end with it alone.
+const EARLY_START_SECONDS: u64 = 120;
 
 fn main() {
     // If librdkafka initialized OpenSSL, `exit` would free it under the threads that still use it.
@@ -189,7 +179,9 @@ fn main() {
     // prolong each test, and with it the periodic work of its workers and servers.
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     arguments.test_threads.get_or_insert((3 * cores).min(9));
+    let tests = Test::all();
     let shard = std::env::var("OUTBOX_SHARD").ok();
+    let shard = shard.map(|text| Shard::new(&text, tests));
     let filter = arguments.filter.take();
     let part = std::env::var("OUTBOX_PART").ok();
     let essential = essential::names();
@@ -213,7 +205,7 @@ fn main() {
     let is_selected = |test: &&'static Test| match (&filter, &shard) {
         _ if arguments.is_filtered_out(&trial(test, true)) => false,
         (Some(filter), _) => test.matches(filter, arguments.exact),
-        (None, Some(shard)) => test.is_in_shard(shard),
+        (None, Some(shard)) => shard.includes(test),
         (None, None) => is_in_part(test),
     };
     let missing = support::servers::missing();
@@ -230,19 +222,24 @@ fn main() {
         })
     };
     let (mut trials, mut skipped) = (Vec::new(), Vec::new());
-    for test in Test::all().iter().filter(is_selected) {
+    for test in tests.iter().filter(is_selected) {
         match obstacle(test).filter(|_| !arguments.list) {
             None => trials.push(trial(test, true)),
             Some(reason) => skipped.push((test.full_name(), reason)),
         }
     }
-    // A fixed shuffle spreads out the CPU-heavy groups. The longest test starts first.
+    // A fixed shuffle spreads out the CPU-heavy groups. The longest tests start first.
     trials.sort_by_cached_key(|trial| {
         let mut hasher = DefaultHasher::new();
         let is_its = |group: &&str| trial.name().starts_with(group);
         let group = GROUPS_WITH_A_BROKER.into_iter().find(is_its);
         group.unwrap_or(trial.name()).hash(&mut hasher);
-        (!trial.name().starts_with("manual::"), hasher.finish())
+        let seconds = Some(shards::seconds(trial.name())).filter(|it| *it >= EARLY_START_SECONDS);
+        (
+            Reverse(seconds),
+            !trial.name().starts_with("manual::"),
+            hasher.finish(),
+        )
     });
     let processor_time = support::processor_time::ProcessorTime::start();
     let beside_others = libtest_mimic::run(&arguments, trials);
@@ -260,7 +257,7 @@ fn main() {
     });
     if !DURATIONS.lock().unwrap().is_empty() {
         processor_time.print();
-        print_slowest();
+        print_slowest(shard.as_ref());
     }
     support::servers::stop_shared();
     if [&beside_others]
@@ -320,7 +317,7 @@ fn trial(test: &'static Test, is_parallel: bool) -> Trial {
 /// The duration of each finished test.
 static DURATIONS: Mutex<Vec<(Duration, String)>> = Mutex::new(Vec::new());
 
-fn print_slowest() {
+fn print_slowest(shard: Option<&Shard>) {
     let mut took = std::mem::take(&mut *DURATIONS.lock().unwrap());
     took.sort_unstable();
     let all: Duration = took.iter().map(|(time, _)| *time).sum();
@@ -333,6 +330,7 @@ fn print_slowest() {
     let lines = Vec::from_iter(took.iter().rev().map(line));
     eprint!("{}", lines[..lines.len().min(15)].concat());
     // The complete list shows where the suite's time goes.
-    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-durations.txt");
+    let suffix = shard.map_or(String::new(), |shard| format!("-{}", shard.number));
+    let path = format!("{}/test-durations{suffix}.txt", env!("CARGO_TARGET_TMPDIR"));
     let _ = std::fs::write(path, lines.concat());
 }

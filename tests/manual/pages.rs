@@ -358,7 +358,7 @@ fn the_tests_that_are_named_for_the_promises_exist() {
         .iter()
         .filter_map(|file| std::fs::read_to_string(file).ok());
     let sources: String = sources.collect();
-    let promises = crate::files::section_text("CONTRIBUTING.md", "## The test of each promise");
+    let promises = crate::files::section_text("docs/testing.md", "## The test of each promise");
     let names = code(&promises);
     let tests = Vec::from_iter(names.iter().filter(|name| name.matches('_').count() > 2));
     assert!(tests.len() >= 8, "{tests:?}");
