@@ -22,6 +22,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
+use super::incidents::CatalogWatch;
 use crate::config::Config;
 use crate::core::fallback::ServerProgress;
 use crate::core::quarantine::{Quarantine, QuarantinedEvent};
@@ -104,7 +105,7 @@ impl PositionWriter {
     /// writer is finished or dropped.
     ///
     /// Set `has_pollers` if the outbox is shared with pollers, so that the task promptly notices
-    /// when `handback` takes the row.
+    /// when `handback` takes the row. `catalog` is needed only if the worker verifies.
     pub(super) async fn start(
         sql: SqlSession,
         config: &Config,
@@ -112,6 +113,7 @@ impl PositionWriter {
         confirmed: Lsn,
         has_pollers: bool,
         notes: NoteWriter,
+        catalog: Option<CatalogWatch>,
     ) -> Result<Self> {
         let worker = &config.worker;
         let mut task = WriterTask {
@@ -120,10 +122,14 @@ impl PositionWriter {
             watermarks: Watermarks::new(worker.watermark_interval),
             notes,
             has_pollers,
+            catalog,
         };
+        // Verification starts with the session, so a pass covers the changes before the first read.
+        task.watch_catalog().await?;
         let (requests, mut incoming) = mpsc::unbounded_channel();
         let (outgoing, results) = mpsc::channel(1);
         let mut polls = every(POLL_INTERVAL);
+        let mut catalog_checks = every(CHECK_INTERVAL);
         let mut checks =
             every((worker.position_interval).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX));
         tokio::spawn(async move {
@@ -138,6 +144,7 @@ impl PositionWriter {
                     },
                     _ = polls.tick() => task.poll().await,
                     _ = checks.tick() => task.store.check(&task.connection).await.map(|()| None),
+                    _ = catalog_checks.tick() => task.watch_catalog().await.map(|()| None),
                 };
                 let Some(result) = result.transpose() else {
                     continue;
@@ -217,6 +224,7 @@ struct WriterTask {
     notes: NoteWriter,
     watermarks: Watermarks,
     has_pollers: bool,
+    catalog: Option<CatalogWatch>,
 }
 
 impl WriterTask {
@@ -255,6 +263,18 @@ impl WriterTask {
                 WriterEvent::PublicationUnchanged(store.check_updates(connection).await?)
             }
         })
+    }
+
+    async fn watch_catalog(&self) -> Result<()> {
+        let Some(catalog) = &self.catalog else {
+            return Ok(());
+        };
+        let connection = &self.connection;
+        let observed = catalog.observe(connection.client());
+        match connection.in_time(observed).await? {
+            Err(e) if is_busy(&e) => Ok(()), // the next check finds the same change
+            result => result,
+        }
     }
 
     async fn store_offsets(&mut self) {

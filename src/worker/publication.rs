@@ -89,7 +89,7 @@ pub(super) async fn check(
             return Err(StartProblem::PublicationChanged(what.into()).error());
         }
         DescriptorDiff::NewPartitions(leaves) => {
-            position::accept_leaves(client, &config.postgres.slot, &leaves).await?;
+            position::accept_leaves(client, config, &leaves).await?;
             accepted.leaves.extend(leaves);
         }
         DescriptorDiff::None => {}

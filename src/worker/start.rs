@@ -160,8 +160,10 @@ pub(super) async fn start(
         counters.notes.clone(),
     );
     let notes = stream.keep_alive_during(notes).await;
+    let catalog = (config.verifies()).then(|| carry.incidents.watch_catalog(accepted.table_oids()));
+    let has_pollers = ownership.is_some();
     let position_writer =
-        PositionWriter::start(sql, config, epoch, position, ownership.is_some(), notes);
+        PositionWriter::start(sql, config, epoch, position, has_pollers, notes, catalog);
     let position_writer = in_time(position_writer).await?;
     let sender_reason: &str = reason.into();
     match &carry.blocked_reason {

@@ -11,7 +11,7 @@ use tokio_postgres::{Client, types::Json};
 
 use super::refusal::LastRefusal;
 use crate::config::Config;
-use crate::core::{Lsn, start_check::System};
+use crate::core::{Lsn, quote, start_check::System};
 use crate::error::{Error, Result, UNMARKED};
 use crate::postgres::catalog::descriptor::{self, Descriptor, PartitionDefinition};
 use crate::postgres::catalog::updates::examine_missing_tables;
@@ -461,22 +461,33 @@ pub(crate) async fn pin_partition_count(
 /// it was attached.
 pub(crate) async fn accept_leaves(
     client: &Client,
-    slot: &str,
+    config: &Config,
     leaves: &BTreeMap<String, PartitionDefinition>,
 ) -> Result<()> {
-    let sql = "UPDATE outbox_tailer.position
-               SET descriptor = jsonb_set(descriptor, '{leaves}', (
-                 SELECT jsonb_object_agg(name, leaf || jsonb_build_object('traced',
-                          coalesce(pg_relation_size(substring(name FROM '[0-9]+$')::oid) = 0, false)))
-                 FROM jsonb_each($2) AS new(name, leaf)) || (descriptor->'leaves')) WHERE slot = $1";
-    client
-        .run(
+    let sql = "WITH found AS MATERIALIZED (
+                 SELECT name, leaf, oid, pg_relation_size(oid) AS bytes
+                 FROM jsonb_each($2) AS new(name, leaf), CAST(substring(name FROM '[0-9]+$') AS oid) oid),
+               recorded AS (
+                 UPDATE outbox_tailer.position
+                 SET descriptor = jsonb_set(descriptor, '{leaves}', (
+                   SELECT jsonb_object_agg(name, leaf || jsonb_build_object('traced', coalesce(bytes = 0, false)))
+                   FROM found) || (descriptor->'leaves')) WHERE slot = $1)
+               SELECT oid::regclass::text FROM found WHERE bytes > 0";
+    let with_rows: Vec<String> = client
+        .rows(
             "record the outbox table's new partitions",
             sql,
-            &[&slot, &Json(leaves)],
+            &[&config.postgres.slot, &Json(leaves)],
         )
         .await?;
     tracing::info!(partitions = ?leaves.keys().collect::<Vec<_>>(), "found new partitions of an outbox table; their rows are streamed from now on");
+    // The application can have written those rows since, so they are no cause for a warning.
+    for partition in with_rows.iter().filter(|_| !config.verifies()) {
+        tracing::info!(
+            "new partition {} has rows, which are not published if they preceded its attachment; run `outbox-tailer verify` to find out",
+            quote::text(partition)
+        );
+    }
     Ok(())
 }
 

@@ -143,7 +143,7 @@ impl SessionTables {
                 return Err(StartProblem::publication_changed(what).error());
             }
             DescriptorDiff::NewPartitions(leaves) => {
-                db.run(position::accept_leaves(db.client, db.slot, &leaves))
+                db.run(position::accept_leaves(db.client, &self.config, &leaves))
                     .await?
             }
         }
