@@ -209,11 +209,11 @@ tests:
       - alertname: OutboxTailerLostCommits
         eval_time: 90m
         exp_alerts:
-          - exp_labels: { severity: warning, job: running }
+          - exp_labels: { severity: page, job: running }
             exp_annotations:
               summary: A failover or restore might have lost commits that are in Kafka; consumers can drop new events as duplicates
               runbook: docs/operations.md#outboxtailerlostcommits
-          - exp_labels: { severity: warning, job: started }
+          - exp_labels: { severity: page, job: started }
             exp_annotations:
               summary: A failover or restore might have lost commits that are in Kafka; consumers can drop new events as duplicates
               runbook: docs/operations.md#outboxtailerlostcommits
@@ -363,7 +363,7 @@ tests:
       - alertname: OutboxTailerTopicLost
         eval_time: 5m
         exp_alerts:
-          - exp_labels: { severity: warning, job: a }
+          - exp_labels: { severity: page, job: a }
             exp_annotations:
               summary: A topic has lost events that Kafka had acknowledged
               runbook: docs/operations.md#outboxtailertopiclost
@@ -385,16 +385,22 @@ tests:
               runbook: docs/operations.md#outboxtailerunstreamedtables
       - { alertname: OutboxTailerUnstreamedTables, eval_time: 25m }
 
-  - name: unverified events are reported until they are repaired or released
+  - name: unverified events are reported until they are repaired or released, and only missing ones page
     interval: 1m
     input_series:
       - { series: 'outbox_tailer_unverified_events{job="a", instance="x", verdict="missing"}', values: "0 2+0x10 0+0x10" }
       - { series: 'outbox_tailer_unverified_events{job="a", instance="x", verdict="different"}', values: "0+0x20" }
+      - { series: 'outbox_tailer_unverified_events{job="b", instance="x", verdict="missing"}', values: "0+0x20" }
+      - { series: 'outbox_tailer_unverified_events{job="b", instance="x", verdict="different"}', values: "0 2+0x10 0+0x10" }
     alert_rule_test:
       - alertname: OutboxTailerUnverified
         eval_time: 5m
         exp_alerts:
-          - exp_labels: { severity: warning, job: a, verdict: missing }
+          - exp_labels: { severity: page, job: a, verdict: missing }
+            exp_annotations:
+              summary: Some events are missing from Kafka, and their rows are not pruned
+              runbook: docs/operations.md#outboxtailerunverified
+          - exp_labels: { severity: warning, job: b, verdict: different }
             exp_annotations:
               summary: Some events could not be verified in Kafka, and their rows are not pruned
               runbook: docs/operations.md#outboxtailerunverified
@@ -407,6 +413,8 @@ tests:
       - { series: 'outbox_tailer_verification_interval_seconds{job="a", instance="x"}', values: "600+0x120" }
       - { series: 'outbox_tailer_verified_timestamp_seconds{job="b", instance="x"}', values: "0+60x120" }
       - { series: 'outbox_tailer_verification_interval_seconds{job="b", instance="x"}', values: "600+0x120" }
+      - { series: 'outbox_tailer_verified_timestamp_seconds{job="short", instance="x"}', values: "0 40+60x119" }
+      - { series: 'outbox_tailer_verification_interval_seconds{job="short", instance="x"}', values: "1+0x120" }
     alert_rule_test:
       - { alertname: OutboxTailerVerificationLate, eval_time: 70m }
       - alertname: OutboxTailerVerificationLate

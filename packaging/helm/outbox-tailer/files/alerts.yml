@@ -1,6 +1,6 @@
 # Alerts on the workers' own metrics. alerts-slot.yml has the slot alerts that also work while no worker is running.
 #
-# page: events are late or about to be lost. warning: can wait for working hours.
+# page: events are late, lost or about to be lost. warning: can wait for working hours.
 # All workers of one slot share a job; one of them streams, and the others are standby workers.
 # `runbook` is a path in the repository, or a link if Prometheus has the external label outbox_runbook_url (see prometheus.yml).
 
@@ -86,7 +86,7 @@ groups:
               outbox_tailer_lost_commit_incidents_total > 0
               unless outbox_tailer_lost_commit_incidents_total offset 1h
           )
-        labels: { severity: warning }
+        labels: { severity: page }
         annotations:
           summary: A failover or restore might have lost commits that are in Kafka; consumers can drop new events as duplicates
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerlostcommits'
@@ -176,7 +176,7 @@ groups:
 
       - alert: OutboxTailerTopicLost
         expr: max by (job) (outbox_tailer_lost_topics) > 0
-        labels: { severity: warning }
+        labels: { severity: page }
         annotations:
           summary: A topic has lost events that Kafka had acknowledged
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailertopiclost'
@@ -190,16 +190,24 @@ groups:
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerunstreamedtables'
 
       - alert: OutboxTailerUnverified
-        expr: max by (job, verdict) (outbox_tailer_unverified_events > 0)
+        expr: max by (job, verdict) (outbox_tailer_unverified_events{verdict="missing"} > 0)
+        labels: { severity: page }
+        annotations:
+          summary: Some events are missing from Kafka, and their rows are not pruned
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerunverified'
+
+      - alert: OutboxTailerUnverified
+        expr: max by (job, verdict) (outbox_tailer_unverified_events{verdict!="missing"} > 0)
         labels: { severity: warning }
         annotations:
           summary: Some events could not be verified in Kafka, and their rows are not pruned
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerunverified'
 
+      # A short retention gives an interval of seconds, which a pass and a scrape can outlast.
       - alert: OutboxTailerVerificationLate
         expr: >-
           time() - max by (job) (outbox_tailer_verified_timestamp_seconds >= 0)
-          > 2 * max by (job) (outbox_tailer_verification_interval_seconds >= 0)
+          > 2 * clamp_min(max by (job) (outbox_tailer_verification_interval_seconds >= 0), 300)
         for: 1h
         labels: { severity: warning }
         annotations:
