@@ -154,7 +154,8 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> (Vec<Finding>, Opt
             Some(Purpose::Init | Purpose::Cutover) => hazards::check(config, |_| None).await,
             _ => hazards::check_stream(config, row).await,
         });
-        if let Some(cost) = pass_cost::note(config, TIME_LIMIT).await {
+        let cost = pass_cost::of_worker(config, TIME_LIMIT).await;
+        if let Some(cost) = cost.and_then(|cost| cost.note()) {
             let needed = "nothing, if the server can afford these reads";
             findings.push(Finding::of(Note::VerificationCost, &cost, needed));
         }

@@ -59,7 +59,7 @@ pub(crate) use text::{read as read_text, read_limited};
 pub(crate) use tls::TlsConfig;
 pub use tls::TlsMode;
 pub(crate) use validation::{did_you_mean, is_listed, reject_if, reject_with_hint};
-pub(crate) use worker::{VerifyConfig, WitnessConfig, WorkerConfig, duration};
+pub(crate) use worker::{PassInterval, VerifyConfig, WitnessConfig, WorkerConfig, duration};
 
 /// Kafka's own topics (`org.apache.kafka.common.internals.Topic`), and the witness topic that other
 /// services are likely to use.
@@ -91,15 +91,14 @@ pub struct Config {
     pub observe: worker::ObserveConfig,
     pub prune: worker::PruneConfig,
     pub recover: worker::RecoverConfig,
-    /// `None` if `verify.interval` is not set.
+    /// `None` unless `verify.interval` is set, or the worker's pruning needs passes.
     pub verify: Option<VerifyConfig>,
 }
 
 impl Config {
     /// Returns whether the worker runs verification passes.
     pub(crate) fn verifies(&self) -> bool {
-        let has_tables = !self.tables.is_empty() || !self.patterns.is_empty();
-        self.verify.is_some() || (self.prune.retention.is_some() && self.prune.verify && has_tables)
+        self.verify.is_some()
     }
 
     /// Returns the settings of each `[[outbox]]` entry once, however many tables it matches.
@@ -274,7 +273,8 @@ struct Sections {
     observe: worker::ObserveConfig,
     prune: worker::PruneConfig,
     recover: worker::RecoverConfig,
-    verify: VerifyConfig,
+    #[serde(default)]
+    verify: worker::VerifyKeys,
 }
 
 impl Sections {
@@ -289,7 +289,7 @@ impl Sections {
             observe: self.observe,
             prune: self.prune,
             recover: self.recover.validate().map_err(at_key)?,
-            verify: self.verify.validate().map_err(at_key)?,
+            verify: None,
             tables: Vec::new(),
             prefixes: Vec::new(),
             patterns: Vec::new(),
@@ -318,6 +318,9 @@ impl Sections {
             table.outbox.topic.reserve(Arc::clone(&reserved));
             config.add(&name, table);
         }
+        let has_tables = !config.tables.is_empty() || !config.patterns.is_empty();
+        let needs_passes = config.prune.retention.is_some() && config.prune.verify && has_tables;
+        config.verify = self.verify.validate(needs_passes).map_err(at_key)?;
         config.kafka.reads_events = config.verifies() || config.recover.automatic;
         config.check_combinations().map_err(at_key)?;
         Ok(config)

@@ -8,7 +8,7 @@
 //! - `session` streams. `position_writer` stores its position, `new_topic` and `schemas` fetch what
 //!   an event waits for, and `carry_over` keeps state between sessions.
 //! - [`observe`] serves the metrics, the health checks and the status page.
-//! - `verifier` runs continuous verification, sooner after one of the `incidents`.
+//! - `verifier` runs continuous verification at the `pass_interval`, and sooner after one of the `incidents`.
 
 mod carry_over;
 mod destination;
@@ -16,6 +16,7 @@ mod incidents;
 mod new_topic;
 pub(crate) mod observe;
 mod parked;
+mod pass_interval;
 mod position_writer;
 pub(crate) mod publication;
 mod recovery;

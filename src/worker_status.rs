@@ -183,6 +183,8 @@ pub(crate) struct WorkerStatus {
     pub trace_failure: Option<Diagnostic>,
     /// `None` if continuous verification is off.
     pub verification: Option<VerificationStatus>,
+    /// The pause between two passes. `None` while the worker runs none.
+    pub verification_interval_seconds: Option<u64>,
     /// `None` unless `recover.automatic` is set.
     pub recoveries: Option<RecoveryCounts>,
     pub published: u64,

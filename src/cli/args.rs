@@ -75,7 +75,7 @@ For examples of a command, run: outbox-tailer help COMMAND
 
 Exit codes: 0 success; 1 internal error; 2 configuration or usage error (the publication and the slot are unchanged); \
 3 refusal (publishing is halted because events might be missing or an event cannot be published), or check, verify or locate found a fault, or compare a difference; \
-4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (verify, locate, compare).";
+4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (status, verify, locate, compare).";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]

@@ -38,7 +38,7 @@ const PRODUCTION: [[&str; 3]; 4] = [
     [
         "verify",
         "interval",
-        r#""10min"  # compares new rows with Kafka"#,
+        r#""auto"  # compares new rows with Kafka"#,
     ],
     [
         "outbox",

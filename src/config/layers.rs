@@ -68,9 +68,6 @@ compare_values = true
 [recover]
 automatic = false
 max_per_day = 20
-
-[verify]
-rate = 10_000
 "#;
 
 /// The keys that environment variables can set: a section, its keys whose variable is taken as text,

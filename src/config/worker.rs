@@ -236,35 +236,53 @@ impl RecoverConfig {
 }
 
 /// The settings of continuous verification.
-#[derive(Debug, Clone, Copy, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Copy)]
 pub struct VerifyConfig {
-    /// The pause between two passes.
-    #[serde(default = "never", deserialize_with = "interval")]
-    pub interval: Duration,
-    /// The maximum number of records that a pass reads from Kafka per second.
-    pub rate: u32,
+    pub interval: PassInterval,
+    /// The maximum number of records that a pass reads from Kafka per second. With `None`, that
+    /// follows the rate of events.
+    pub rate: Option<u32>,
 }
 
-impl VerifyConfig {
-    /// Returns `None` if no interval is set.
-    pub(super) fn validate(self) -> Result<Option<Self>> {
-        reject_zero(self.rate, "verify.rate")?;
+/// The pause between two verification passes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PassInterval {
+    /// The worker chooses it.
+    Auto,
+    Fixed(Duration),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct VerifyKeys {
+    #[serde(default, deserialize_with = "interval")]
+    interval: Option<PassInterval>,
+    rate: Option<u32>,
+}
+
+impl VerifyKeys {
+    /// Returns `None` if the worker runs no passes. `is_needed` says that its pruning depends on them.
+    pub(super) fn validate(self, is_needed: bool) -> Result<Option<VerifyConfig>> {
+        let VerifyKeys { interval, rate } = self;
+        reject_if(rate == Some(0), "verify.rate = 0: must be at least 1")?;
         reject_with_hint(
-            self.interval.is_zero(),
+            interval == Some(PassInterval::Fixed(Duration::ZERO)),
             "verify.interval must be at least 1s",
             "remove the key to turn verification off",
         )?;
-        Ok((self.interval != never()).then_some(self))
+        let interval = interval.or(is_needed.then_some(PassInterval::Auto));
+        Ok(interval.map(|interval| VerifyConfig { interval, rate }))
     }
 }
 
-fn never() -> Duration {
-    Duration::MAX
-}
-
-fn interval<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    from_text(from, duration)
+fn interval<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PassInterval>, D::Error> {
+    let parse = |text: &str| match text {
+        "auto" => Ok(PassInterval::Auto),
+        _ => duration(text)
+            .map(PassInterval::Fixed)
+            .map_err(|why| format!(r#"{why}, or "auto""#)),
+    };
+    from_text(from, parse).map(Some)
 }
 
 /// Parses a duration such as `90s`, `45min`, `12h` or `7d`. The error describes the expected
@@ -359,8 +377,26 @@ mod tests {
             .unwrap()
             .verify
             .unwrap();
-        assert_eq!((verify.interval.as_secs(), verify.rate), (120, 10_000));
+        let two_minutes = PassInterval::Fixed(Duration::from_mins(2));
+        assert_eq!((verify.interval, verify.rate), (two_minutes, None));
+        assert!(error_of(&file("interval = 'Auto'"), &[]).contains(r#"or "auto""#));
         assert!(error_of(&file("interval = '0s'"), &[]).contains("at least 1s"));
         assert!(error_of(&file("interval = '1s'\nrate = 0"), &[]).contains("at least 1"));
+    }
+
+    #[test]
+    fn pruning_with_proof_implies_the_automatic_interval() {
+        let verify = |sections: &str| {
+            let config = with(&format!("{BASE}{sections}"), &[]).unwrap();
+            config.verify.map(|verify| (verify.interval, verify.rate))
+        };
+        let (auto, prune) = (PassInterval::Auto, "[prune]\nretention = '7d'\n");
+        assert_eq!(verify("[verify]\ninterval = 'auto'"), Some((auto, None)));
+        assert_eq!(verify(prune), Some((auto, None)));
+        assert_eq!(
+            verify(&format!("{prune}[verify]\nrate = 5")),
+            Some((auto, Some(5)))
+        );
+        assert_eq!(verify(&format!("{prune}verify = false")), None);
     }
 }

@@ -16,6 +16,7 @@ use crate::kafka::ClusterMetadata;
 use crate::recovery::RecoveryProgress;
 use crate::state::rows::ownership::OwnershipPhase::Returned;
 use crate::state::undelivered::owed::Owed;
+use crate::verification::cost::PassCost;
 use crate::worker_status::{WorkerState, WorkerStatus};
 
 /// The default of `--lag-seconds`, which the status page uses too.
@@ -46,8 +47,8 @@ pub(crate) struct Facts<'a> {
     pub deleted_topic: Option<String>,
     /// The description and the steps for the events that verification has listed.
     pub unverified: Option<Diagnostic>,
-    /// What verification passes read, if that is much.
-    pub pass_cost: Option<Diagnostic>,
+    /// The interval and the cost of verification passes that follow from this configuration.
+    pub pass_cost: Option<PassCost>,
 }
 
 pub(crate) enum SlotProgress {
@@ -70,6 +71,18 @@ impl Facts<'_> {
 
     pub(crate) fn recovery(&self) -> Option<RecoveryProgress> {
         self.server()?.recovery
+    }
+
+    /// Returns the pause between two passes in seconds. Only the streaming worker knows whether it is stretched.
+    pub(crate) fn pass_interval_seconds(&self) -> Option<u64> {
+        let streaming = self.worker().filter(|worker| worker.ready);
+        let reported = streaming.and_then(|worker| worker.verification_interval_seconds);
+        reported.or(self.pass_cost.map(|cost| cost.interval.as_secs()))
+    }
+
+    /// Describes what verification passes read, if that is much.
+    pub(crate) fn pass_cost_note(&self) -> Option<Diagnostic> {
+        self.pass_cost?.note()
     }
 
     /// Returns what the slot still owes, with the lost topics that no worker has recorded yet.

@@ -33,7 +33,7 @@ pub(crate) async fn gather(config: &Config, lag_seconds_max: f64) -> Facts<'_> {
         fetch_status(config, &mut worker_is_frozen),
         failover_risks(&config.postgres, CONNECT_LIMIT),
         kafka::missing_witness(config),
-        pass_cost::note(config, CONNECT_LIMIT)
+        pass_cost::of_worker(config, CONNECT_LIMIT)
     );
     let has_slot = server
         .as_ref()

@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer, ser::Error as _};
 use super::facts::postgres::PostgresStatus;
 use super::facts::{Facts, topics::Partitions};
 use super::verdict::Verdict;
-use super::verdict::headline::StatusLevel::{ConfigError, Fine, Incomplete, Refused};
+use super::verdict::headline::StatusLevel::{ConfigError, Refused};
 use crate::check::slot::FailoverRisk;
 use crate::core::{Diagnostic, Step};
 use crate::error::{Error, ErrorKind, Result};
@@ -48,7 +48,8 @@ struct Document<'a> {
     topics: Option<BTreeMap<&'a String, Partitions>>,
     lost_topics: &'a BTreeSet<String>,
     verification: Option<&'a VerificationStatus>,
-    verification_cost: Option<&'a Diagnostic>,
+    verification_interval_seconds: Option<u64>,
+    verification_cost: Option<Diagnostic>,
     pruning: Option<&'a PruningStatus>,
     worker: Option<Worker<'a>>,
     standbys: &'a [FailoverRisk],
@@ -57,10 +58,6 @@ struct Document<'a> {
 
 impl<'a> Document<'a> {
     fn of(facts: &'a Facts<'_>, verdict: &'a Verdict) -> Self {
-        let level = match verdict.level {
-            Incomplete => Fine,
-            level => level,
-        };
         let advice = verdict.advice.as_ref();
         let runbook = advice.map(|advice| advice.runbook);
         let server = facts.server();
@@ -68,7 +65,7 @@ impl<'a> Document<'a> {
         let owed = facts.owed();
         let not_streamed = owed.as_ref().map(|owed| owed.not_streamed);
         Document {
-            status: level.to_string(),
+            status: verdict.level.to_string(),
             summary: &verdict.line,
             steps: advice.map(|advice| advice.steps.as_slice()),
             runbook,
@@ -89,7 +86,8 @@ impl<'a> Document<'a> {
             topics: facts.topics().ok(),
             lost_topics: &facts.lost_topics,
             verification: server.and_then(|server| server.verification.as_ref()),
-            verification_cost: facts.pass_cost.as_ref(),
+            verification_interval_seconds: facts.pass_interval_seconds(),
+            verification_cost: facts.pass_cost_note(),
             pruning: server.and_then(|server| server.pruning.as_ref()),
             worker: facts.worker().map(Worker),
             standbys: &facts.failover_risks,

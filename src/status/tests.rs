@@ -20,8 +20,10 @@ use crate::kafka::ClusterMetadata;
 use crate::recovery::RecoveryProgress;
 use crate::setup::open_transactions::OpenTransaction;
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned};
+use crate::state::rows::verification::VerificationStatus;
 use crate::state::slot::refusal::LastRefusal;
 use crate::state::undelivered::lost_topics;
+use crate::verification::cost::PassCost;
 
 const KEEPS_UP: u64 = 2_999_000;
 
@@ -201,6 +203,47 @@ fn a_lost_topic_has_its_own_link_except_in_an_outage() {
             assert_eq!(link(&facts), advice::LOST_TOPIC);
         },
     );
+}
+
+#[test]
+fn a_known_loss_is_incomplete_in_the_exit_code_and_the_json() {
+    let server = postgres::tests::server(KEEPS_UP, Some(1));
+    let progress = Ok(SlotProgress::Advancing);
+    inspect(server, Value::Null, progress, |mut facts| {
+        facts.losses.push(lost_topics::describe(&[], "orders"));
+        let verdict = Verdict::of(&facts);
+        assert_eq!(verdict.level.exit_code(), 6);
+        let document: Value = super::json::render(&facts, &verdict)
+            .unwrap()
+            .parse()
+            .unwrap();
+        assert_eq!(document["status"], "incomplete");
+    });
+}
+
+#[test]
+fn the_interval_is_the_streaming_workers_or_else_follows_from_the_configuration() {
+    for (state, shown) in [("streaming", "30 min"), ("standby", "10 min")] {
+        let mut server = postgres::tests::server(KEEPS_UP, Some(1));
+        server.verification = Some(VerificationStatus::default());
+        server.sample.row.as_mut().unwrap().instance = Some("/1".to_owned());
+        let mut worker = sampled(state, 3, 0);
+        worker["ready"] = json!(state == "streaming");
+        worker["verification_interval_seconds"] = json!(1800);
+        inspect(server, worker, Ok(SlotProgress::Advancing), |mut facts| {
+            facts.pass_cost = Some(PassCost {
+                table_bytes: 0.0,
+                rows: 0.0,
+                last_pass_events: None,
+                interval: Duration::from_mins(10),
+                is_automatic: true,
+                prune_retention: None,
+            });
+            let screen = screen(&facts);
+            let line = format!("the interval between passes is {shown}");
+            assert!(screen.contains(&line), "{screen}");
+        });
+    }
 }
 
 #[test]

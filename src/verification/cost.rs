@@ -1,4 +1,4 @@
-//! Estimates how much the passes read from PostgreSQL, and decides how an operator can reduce that.
+//! Estimates how much the passes read from PostgreSQL.
 //!
 //! A pass scans each table once, in ranges of 8 MiB. While `unverified` lists one of a table's rows, it scans that
 //! table again. With more than [`NEW_ROWS_MAX`] new rows, it scans once for each [`STEP_ROWS`] of them, so a longer
@@ -8,31 +8,12 @@
 use std::time::Duration;
 
 use super::pass::{NEW_ROWS_MAX, STEP_ROWS};
-use super::schedule::{EVENTS_PER_PASS, pause_after};
-use crate::core::{Diagnostic, Step, quote::Command};
-use crate::kafka::admin::topics::Retention;
+use super::schedule::{DAILY_BYTES_MAX, EVENTS_PER_PASS, READ_RATE_FACTOR, pause_after};
+use crate::core::{Diagnostic, Step};
 use crate::output::bytes;
 
-/// Passes that read more than this get a note.
-const DAILY_BYTES_MAX: f64 = 50e9;
 /// The assumed speed of a scan, which decides how far the worker stretches a short interval.
 const SCAN_BYTES_PER_SECOND: f64 = 200e6;
-/// The room in `TMPDIR` to provide for each event of a pass.
-const TMPDIR_BYTES_PER_EVENT: f64 = 400.0;
-/// The intervals that can be advised, in minutes and as they are configured.
-const INTERVALS: [(u64, &str); 5] = [
-    (10, "10min"),
-    (30, "30min"),
-    (60, "1h"),
-    (180, "3h"),
-    (360, "6h"),
-];
-/// A topic must keep its records for this many advised intervals.
-const INTERVALS_PER_TOPIC_RETENTION: u32 = 10;
-/// A pass should read records this many times as fast as they arrive, or a long one counts as late.
-const READ_RATE_FACTOR: f64 = 5.0;
-/// The default of `verify.rate`.
-const DEFAULT_READ_RATE: u32 = 10_000;
 
 /// The facts from which the cost of passes follows.
 #[derive(Clone, Copy)]
@@ -43,36 +24,27 @@ pub(crate) struct PassCost {
     /// The number of events in the last pass, unless it has compared old rows too.
     pub last_pass_events: Option<u64>,
     pub interval: Duration,
-    /// `verify.rate`, or `None` if verification is implicit.
-    pub read_rate: Option<u32>,
+    /// Whether the worker chooses the interval, and so starts a pass early after many events.
+    pub is_automatic: bool,
     pub prune_retention: Option<Duration>,
 }
 
 impl PassCost {
-    pub(crate) fn is_high(&self) -> bool {
-        self.daily_bytes() > DAILY_BYTES_MAX
-    }
-
-    /// Describes the cost, without advice.
-    pub(crate) fn describe(&self) -> Diagnostic {
-        let (daily, size) = (self.daily_gigabytes(), bytes(self.table_bytes as u64));
+    /// Describes the cost if it is high.
+    pub(crate) fn note(&self) -> Option<Diagnostic> {
+        if self.daily_bytes() <= DAILY_BYTES_MAX {
+            return None;
+        }
+        let gigabytes = (self.daily_bytes() / 1e9).ceil();
+        let size = bytes(self.table_bytes as u64);
         let how_often = match self.scans_per_pass() > 1.0 {
             true => ", once for each million new rows",
             false => "",
         };
-        Diagnostic::new(format!("verification passes read about {daily} a day")).with_detail(
-            format!("each one scans the outbox, which has {size}{how_often}"),
-        )
-    }
-
-    /// Returns how to reduce the cost. `topics` has the settings of each topic, if they are readable.
-    pub(crate) fn advice(&self, topics: &[Option<Retention>]) -> Vec<Step> {
-        let Some((name, advised)) = self.with_cheaper_interval(topics) else {
-            return vec![self.retention_step()];
-        };
-        let mut steps = vec![self.interval_step(name, &advised)];
-        steps.extend(advised.is_high().then(|| self.retention_step()));
-        steps
+        let message = format!("verification passes read about {gigabytes:.0} GB a day");
+        let detail = format!("each one scans the outbox, which has {size}{how_often}");
+        let note = Diagnostic::new(message).with_detail(detail);
+        Some(note.with_step(self.retention_step()))
     }
 
     fn scan_time(&self) -> Duration {
@@ -99,7 +71,7 @@ impl PassCost {
 
     /// Returns the seconds from the start of one pass to that of the next, even if that starts early.
     fn actual_period(&self) -> f64 {
-        let (None, Some(rate)) = (self.read_rate, self.events_per_second()) else {
+        let (true, Some(rate)) = (self.is_automatic, self.events_per_second()) else {
             return self.period();
         };
         let early = EVENTS_PER_PASS as f64 / rate;
@@ -122,69 +94,6 @@ impl PassCost {
         per_second.min(SCAN_BYTES_PER_SECOND) * 86_400.0
     }
 
-    fn daily_gigabytes(&self) -> String {
-        format!("{:.0} GB", (self.daily_bytes() / 1e9).ceil())
-    }
-
-    /// Returns the cost with this `verify.interval`, at the same rate of events.
-    fn with_interval(&self, interval: Duration) -> Self {
-        let mut changed = PassCost {
-            interval,
-            read_rate: self.read_rate.or(Some(DEFAULT_READ_RATE)),
-            ..*self
-        };
-        let factor = changed.period() / self.period();
-        changed.last_pass_events = (self.last_pass_events).map(|n| (n as f64 * factor) as u64);
-        changed
-    }
-
-    /// Returns the shortest safe interval that ends the note, or else the cheapest that helps, with its cost.
-    fn with_cheaper_interval(&self, topics: &[Option<Retention>]) -> Option<(&'static str, Self)> {
-        // `None` is less than any duration, so one topic without a guarantee decides.
-        let kept_for = topics
-            .iter()
-            .map(|&topic| keeps_records_for(topic?))
-            .min()??;
-        // Rows wait for their pass, so a long interval would outlast a short retention.
-        let longest = (kept_for / INTERVALS_PER_TOPIC_RETENTION)
-            .min(self.prune_retention.unwrap_or(Duration::MAX) / 2);
-        let mut best = None;
-        for (minutes, name) in INTERVALS {
-            let advised = self.with_interval(Duration::from_mins(minutes));
-            let cheapest = best.map_or(*self, |(_, cost)| cost);
-            if advised.interval <= longest && advised.daily_bytes() < cheapest.daily_bytes() {
-                best = Some((name, advised));
-                if !advised.is_high() {
-                    break;
-                }
-            }
-        }
-        best
-    }
-
-    fn interval_step(&self, name: &str, advised: &Self) -> Step {
-        let room = |events: f64| bytes((events * TMPDIR_BYTES_PER_EVENT) as u64);
-        let rate = self.events_per_second();
-        let mut text = format!("set verify.interval = \"{name}\"");
-        let needed_rate = (rate.unwrap_or(0.0) * READ_RATE_FACTOR) as u32;
-        if Some(needed_rate) > advised.read_rate {
-            text += &format!(" and verify.rate = {needed_rate}");
-        }
-        text += &format!(
-            ": passes then read {} a day, report a loss up to that interval later, and need about {} in TMPDIR",
-            advised.daily_gigabytes(),
-            room(rate.map_or(self.rows, |rate| rate * advised.period()))
-        );
-        if self.read_rate.is_some() {
-            return Step::new(text);
-        }
-        text += &format!(
-            "; that turns on explicit verification, whose first pass needs up to {} there, and for which the owner must run",
-            room(self.rows)
-        );
-        Step::with(&text, Command::tailer("init --worker-role ROLE"))
-    }
-
     fn retention_step(&self) -> Step {
         let verb = match self.prune_retention {
             Some(_) => "shorten",
@@ -198,26 +107,15 @@ impl PassCost {
     }
 }
 
-/// Returns how long a topic is certain to keep a record. Compaction or a limit on its size can remove
-/// one at any time.
-fn keeps_records_for(topic: Retention) -> Option<Duration> {
-    let max_age = topic
-        .max_age_ms
-        .map(|ms| Duration::from_millis(ms.unsigned_abs()));
-    (!topic.is_compacted && topic.max_bytes.is_none()).then(|| max_age.unwrap_or(Duration::MAX))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kafka::admin::topics::Retention;
+    use crate::verification::schedule::automatic_interval;
 
-    const WEEK_HOURS: i64 = 7 * 24;
+    const WEEK_HOURS: u64 = 7 * 24;
 
-    /// Returns the tutorial's setup after a week at this number of events per second.
-    fn tutorial(rate: u32) -> PassCost {
-        pruned_after(7 * 24, rate)
-    }
-
+    /// Returns the cost with a written interval of ten minutes, at this number of events per second.
     fn pruned_after(hours: u64, rate: u32) -> PassCost {
         let retention = Duration::from_hours(hours);
         let rows = f64::from(rate) * retention.as_secs_f64();
@@ -225,99 +123,59 @@ mod tests {
             table_bytes: rows * 109.0,
             rows,
             last_pass_events: None,
-            interval: Duration::from_secs(600),
-            read_rate: Some(10_000),
+            interval: Duration::from_mins(10),
+            is_automatic: false,
             prune_retention: Some(retention),
         }
     }
 
-    fn keeping(hours: i64) -> Option<Retention> {
-        Some(Retention {
-            max_age_ms: Some(hours * 3_600_000),
+    fn automatic(cost: PassCost, is_compacted: bool) -> PassCost {
+        let topic = Retention {
+            is_compacted,
             ..Retention::default()
-        })
-    }
-
-    fn interval(cost: PassCost, topics: &[Option<Retention>]) -> Option<&'static str> {
-        cost.with_cheaper_interval(topics).map(|(name, _)| name)
+        };
+        PassCost {
+            interval: automatic_interval(cost.table_bytes, cost.prune_retention, &[Some(topic)]),
+            is_automatic: true,
+            ..cost
+        }
     }
 
     #[test]
     fn the_daily_reads_follow_the_workers_schedule() {
-        assert!(!tutorial(5).is_high() && tutorial(6).is_high());
+        let after_a_week = |rate| pruned_after(WEEK_HOURS, rate);
+        assert!(after_a_week(5).note().is_none() && after_a_week(6).note().is_some());
         let passes = |cost: PassCost| (cost.daily_bytes() / cost.table_bytes).round();
-        assert_eq!(passes(tutorial(100)), 131.0);
-        assert_eq!(passes(tutorial(1_000)), 48.0);
-        let implicit = PassCost {
-            read_rate: None,
-            ..tutorial(1_000)
-        };
-        assert_eq!(passes(implicit), 86.0);
+        assert_eq!(passes(after_a_week(100)), 131.0);
+        assert_eq!(passes(after_a_week(1_000)), 48.0);
+    }
+
+    /// `docs/sizing.md` has these figures.
+    #[test]
+    fn the_automatic_interval_gets_a_note_only_for_many_events_or_a_compacted_topic() {
+        let costs = [(WEEK_HOURS, 10), (WEEK_HOURS, 100), (24, 1_000)];
+        let costs = costs.map(|(hours, rate)| pruned_after(hours, rate));
+        let gigabytes = |cost: PassCost| (cost.daily_bytes() / 1e9).round();
+        let plain = costs.map(|cost| automatic(cost, false));
+        assert_eq!(plain.map(gigabytes), [50.0, 50.0, 271.0]);
+        assert_eq!(plain.map(|it| it.note().is_some()), [false, false, true]);
+        let compacted = costs.map(|cost| automatic(cost, true));
+        assert_eq!(compacted.map(gigabytes), [94.0, 864.0, 864.0]);
+        for cost in compacted {
+            let note = cost.note().unwrap();
+            let [step] = &note.steps()[..] else {
+                panic!("{note}")
+            };
+            assert!(step.gives_up() && step.text().contains("shorten prune.retention"));
+        }
     }
 
     #[test]
-    fn the_advised_interval_is_at_most_six_hours_and_far_below_each_retention() {
-        let week = keeping(WEEK_HOURS);
-        assert_eq!(interval(tutorial(10), &[week]), Some("30min"));
-        assert_eq!(
-            interval(tutorial(100), &[Some(Retention::default())]),
-            Some("6h")
-        );
-        assert_eq!(interval(tutorial(100), &[week, keeping(24)]), Some("1h"));
-        assert_eq!(interval(tutorial(100), &[keeping(2)]), None);
-        let mut cost = tutorial(100);
-        cost.prune_retention = Some(Duration::from_secs(3600));
-        assert_eq!(interval(cost, &[week]), Some("30min"));
-        cost.interval = Duration::from_secs(1800);
-        assert_eq!(interval(cost, &[week]), None);
-    }
-
-    #[test]
-    fn no_interval_is_advised_whose_passes_would_scan_once_for_each_million_rows() {
-        let week = [keeping(WEEK_HOURS)];
+    fn only_a_written_interval_lets_a_pass_scan_once_for_each_million_rows() {
         let mut cost = pruned_after(24, 1_000);
-        assert_eq!(interval(cost, &week), Some("30min"));
         cost.interval = Duration::from_hours(6);
         assert_eq!(cost.scans_per_pass(), 25.0);
-        assert_eq!(interval(cost, &week), Some("30min"));
-        // Whatever the interval, this table is scanned all the time.
-        assert_eq!(interval(tutorial(5_000), &week), None);
-    }
-
-    #[test]
-    fn a_topic_that_can_lose_a_record_at_any_time_calls_for_a_shorter_retention() {
-        let compacted = Retention {
-            is_compacted: true,
-            ..Retention::default()
-        };
-        let limited = Retention {
-            max_bytes: Some(1 << 30),
-            ..Retention::default()
-        };
-        for topic in [None, Some(compacted), Some(limited)] {
-            let steps = tutorial(100).advice(&[keeping(WEEK_HOURS), topic]);
-            assert_eq!(steps.len(), 1);
-            assert!(steps[0].gives_up() && steps[0].text().contains("shorten prune.retention"));
-        }
-        assert_eq!(interval(tutorial(100), &[]), None);
-    }
-
-    #[test]
-    fn the_advice_names_what_the_interval_needs() {
-        let advises = |cost: PassCost, text| {
-            let steps = cost.advice(&[keeping(WEEK_HOURS)]);
-            steps.iter().any(|step| step.text().contains(text))
-        };
-        let mut cost = tutorial(100);
-        assert!(advises(cost, "825.2 MiB in TMPDIR"));
-        let mut busy = pruned_after(1, 5_000);
-        busy.interval = Duration::from_secs(60);
-        for text in ["verify.rate = 25000", "prune.retention"] {
-            assert!(advises(busy, text) && !advises(cost, text));
-        }
-        cost.last_pass_events = Some(660_000);
-        assert!(advises(cost, "700.0 MiB in TMPDIR"));
-        cost.read_rate = None;
-        assert!(advises(cost, "first pass needs up to 22.5 GiB"));
+        cost.is_automatic = true;
+        assert_eq!(cost.scans_per_pass(), 1.0);
     }
 }

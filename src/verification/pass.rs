@@ -43,6 +43,7 @@ use tokio_postgres::Client;
 
 use super::judgement::CLOCK_MARGIN_MS;
 use super::rows::too_many;
+use super::schedule::read_rate;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Result};
@@ -68,10 +69,6 @@ use comparison::{Pass, PassTable};
 
 /// The command `prune` abandons its pass after this long. Its next run continues the backlog.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Without `verify.interval`, a pass reads at least this many records per second, and all new ones
-/// within `READ_SECONDS`.
-const RATE_MIN: u64 = 10_000;
-const READ_SECONDS: u64 = 5;
 /// After this long, `status` shows what a pass is waiting for.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(60);
 /// An idle worker's position stays less than this behind the end of the WAL.
@@ -261,13 +258,13 @@ async fn compare_new_rows(
         previous.offsets.extend(new_topics);
     }
     start.try_kafka(config, &previous.offsets).await?;
-    let rate = RATE_MIN.max(start.records_since(&previous.offsets) / READ_SECONDS);
+    let period = (stored.status.verified_until).map(|at| now_ms() as f64 / 1000.0 - at);
+    let rate = read_rate(start.records_since(&previous.offsets), period);
     let mut pass = Pass {
         config,
         client,
         slot,
-        rate: (config.verify.map(|verify| verify.rate))
-            .unwrap_or(rate.try_into().unwrap_or(u32::MAX)),
+        rate: config.verify.and_then(|it| it.rate).unwrap_or(rate),
         timer,
         committed_before,
         counted_at,

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use super::observe::status::SharedStatus;
-use crate::config::Config;
+use super::observe::status::{SharedStatus, WorkerState};
+use super::pass_interval::IntervalChooser;
+use crate::config::{Config, PassInterval};
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
@@ -17,7 +18,7 @@ use crate::state::rows::verification;
 use crate::state::slot::position;
 use crate::state::tables::{self, Scope};
 use crate::verification::pass::{self, PassReport};
-use crate::verification::schedule::{self, EVENTS_PER_PASS, Schedule};
+use crate::verification::schedule::{EVENTS_PER_PASS, Schedule};
 
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);
@@ -25,7 +26,7 @@ const TICK: Duration = Duration::from_millis(250);
 /// Starts the verifier if the worker verifies. It has a thread of
 /// its own, because hashing and sorting would delay the stream.
 pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
-    let Some(interval) = schedule::interval(config) else {
+    let Some(interval) = config.verify.map(|verify| verify.interval) else {
         return Ok(());
     };
     let failed = |e| Error::bug("could not start the verification thread").with_source(e);
@@ -40,16 +41,21 @@ pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
     thread.spawn(verify).map(drop).map_err(failed)
 }
 
-async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStatus) {
+async fn keep_verifying(config: &Config, interval: PassInterval, status: &SharedStatus) {
     let mut failures = Throttle::default();
     let mut session = 0;
-    let mut schedule = Schedule::new(interval, Instant::now());
+    let mut chooser = IntervalChooser::new(config, interval);
+    let mut schedule = Schedule::new(chooser.interval, Instant::now());
     let mut incidents_before_last_pass = 0;
     let mut is_first = true;
     let (mut acknowledged_at_last_pass, mut detaches_at_last_pass) = (0, 0);
     loop {
         sleep(TICK).await;
         let snapshot = status.snapshot();
+        // A standby worker cannot be late with its passes.
+        if snapshot.state == WorkerState::Standby {
+            status.lock().pass_interval = None;
+        }
         // A worker is also ready while it retries parked events before its first session.
         if !snapshot.state.is_ready() || snapshot.sessions == 0 {
             continue;
@@ -59,9 +65,12 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
             let age = age_of_last_pass(config).await.unwrap_or_default();
             schedule.resume(age, Instant::now());
         }
+        chooser.refresh(&snapshot).await;
+        schedule.interval = chooser.interval;
+        status.lock().pass_interval = Some(schedule.actual_interval());
         let acknowledged = snapshot.counts.acknowledged;
-        let has_many_events =
-            config.verify.is_none() && acknowledged >= acknowledged_at_last_pass + EVENTS_PER_PASS;
+        let has_many_events = interval == PassInterval::Auto
+            && acknowledged >= acknowledged_at_last_pass + EVENTS_PER_PASS;
         let is_early = has_many_events || snapshot.detaches != detaches_at_last_pass;
         let has_incident = snapshot.incidents != incidents_before_last_pass;
         if !schedule.is_due(has_incident, Instant::now()) && !is_early {

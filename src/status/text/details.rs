@@ -1,7 +1,7 @@
 //! The lines under "Details": LSNs, process ids, past recoveries and counts, none of which is urgent.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use strum::VariantArray as _;
 
@@ -23,9 +23,9 @@ pub(super) fn show(facts: &Facts<'_>, screen: &mut Screen) {
     if let Some(server) = facts.server() {
         show_server(facts, server, screen);
         if let Some(status) = &server.verification {
-            show_verification(status, facts.at, screen);
+            show_verification(facts, status, screen);
         }
-        if let Some(cost) = &facts.pass_cost {
+        if let Some(cost) = &facts.pass_cost_note() {
             screen.problem("note", cost);
         }
         if let Some(status) = &server.pruning {
@@ -145,16 +145,20 @@ fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
     }
 }
 
-fn show_verification(status: &VerificationStatus, now: SystemTime, screen: &mut Screen) {
+fn show_verification(facts: &Facts<'_>, status: &VerificationStatus, screen: &mut Screen) {
     if let Some(until) = status.verified_until {
         let compared = counted(status.compared_events, "event");
-        let age = seconds((unix_seconds(now) - until).max(0.0));
+        let age = seconds((unix_seconds(facts.at) - until).max(0.0));
         screen.line(
             "verify",
             format!("the worker has compared {compared} with Kafka; only those of the last {age} are still to be compared"),
         );
     } else {
         screen.line("verify", "no pass is complete yet");
+    }
+    if let Some(pause) = facts.pass_interval_seconds() {
+        let pause = seconds(pause as f64);
+        screen.more(format!("the interval between passes is {pause}"));
     }
     if status.nothing_to_compare {
         screen.more(

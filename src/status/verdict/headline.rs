@@ -8,8 +8,7 @@ use super::advice::Advice;
 pub(crate) enum StatusLevel {
     /// Events are being published, and none is known to be missing from Kafka.
     Fine,
-    /// Events are being published, but some are parked, lost, unverified or without their final
-    /// values. JSON and the exit code do not distinguish this from `Fine`.
+    /// Events are being published, but some are parked, lost or unverified.
     Incomplete,
     /// Publishing has stalled or cannot be verified, but not for long yet; or the worker has yet to
     /// check an altered publication, or `init` to add a table.
@@ -31,11 +30,11 @@ impl StatusLevel {
 
     pub(crate) fn exit_code(self) -> u8 {
         match self {
-            Self::Fine | Self::Incomplete | Self::Waiting => 0,
+            Self::Fine | Self::Waiting => 0,
             Self::ConfigError => 2,
             Self::Refused => 3,
             Self::Unreachable => 4,
-            Self::Lagging => 6,
+            Self::Incomplete | Self::Lagging => 6,
         }
     }
 }

@@ -266,6 +266,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         pool_failure: status.pool_failure.clone(),
         trace_failure: status.spans.lock().problem(),
         verification: sampled.verification.clone(),
+        verification_interval_seconds: status.pass_interval.map(|pause| pause.as_secs()),
         recoveries: status.recovers_automatically.then_some(status.recoveries),
         published: counts.published,
         acknowledged: counts.acknowledged,

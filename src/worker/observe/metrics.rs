@@ -172,8 +172,8 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Unix time before which all committed events have been compared with Kafka; 0 before the first pass."),
         ("verification_compared_events", known(verified.map(|verified| verified.compared_events)),
             "Events that the verification passes of all workers have compared with Kafka."),
-        ("verification_interval_seconds", known(sampled.verification_interval_seconds),
-            "The configured pause between two verification passes."),
+        ("verification_interval_seconds", known(status.pass_interval.map(|pause| pause.as_secs())),
+            "Pause between two verification passes: the written or chosen interval, or more while scans are slow."),
         ("prune_kept_rows", gauges("reason", KeepReason::VARIANTS.iter().map(|reason| {
             (reason.name(), known(pruning.map(|pruning| *pruning.kept.get(reason.name()).unwrap_or(&0))))
         })),

@@ -76,7 +76,6 @@ pub(super) struct SamplerState {
     pub failing_tables: Option<u64>,
     /// The stored result of continuous verification.
     pub verification: Option<VerificationStatus>,
-    pub verification_interval_seconds: Option<u64>,
     /// The stored result of pruning, if the worker prunes.
     pub pruning: Option<PruningStatus>,
 }
@@ -298,8 +297,6 @@ impl Sampler {
                     state.verification = status
                         .filter(|status| status.is_relevant(config))
                         .or(before_first_pass);
-                    state.verification_interval_seconds =
-                        config.verify.map(|verify| verify.interval.as_secs());
                 }
                 if config.prune.retention.is_some()
                     && let Some(pruning) = answer(PruningStatus::read(client, slot)).await

@@ -62,6 +62,8 @@ pub(crate) struct Status {
     pub incidents: u64,
     /// How often the position has passed the last event of a detached partition.
     pub detaches: u64,
+    /// The pause between two verification passes, which can be stretched. `None` while the worker runs none.
+    pub pass_interval: Option<Duration>,
     pub refusals: BTreeMap<&'static str, u64>,
     pub recovers_automatically: bool,
     pub recoveries: RecoveryCounts,

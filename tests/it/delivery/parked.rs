@@ -352,7 +352,7 @@ fn a_retry_that_waits_for_kafka_is_not_ready_keeps_its_stream_and_stops_on_sigte
     });
     let status = env.run(&["status"]);
     assert!(
-        status.code != Some(0) && names_the_retry(&status.stdout),
+        status.code == Some(4) && names_the_retry(&status.stdout),
         "{status:#?}"
     );
     // The retry has now lasted longer than wal_sender_timeout.

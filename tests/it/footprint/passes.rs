@@ -96,9 +96,8 @@ fn check_and_status_note_passes_that_read_much() {
     let found = note(&env).unwrap();
     assert_eq!(found["severity"], "note");
     assert_eq!(env.run_retrying_timeouts(&["check"]).code, check_code);
-    let advice = r#"set verify.interval = "10min""#;
-    let fix = fix_of(&found);
-    assert!(fix.contains(advice) && fix.contains("TMPDIR"), "{fix}");
+    let advice = "set prune.retention";
+    assert!(fix_of(&found).contains(advice), "{found:#}");
     eventually("status has the note", || {
         let screen = env.run_ok(&["status"]).stdout;
         (screen.contains("GB a day") && screen.contains(advice)).then_some(())
@@ -106,11 +105,6 @@ fn check_and_status_note_passes_that_read_much() {
     assert_eq!(env.status()["problems"], json!([]));
     worker.stop();
 
-    env.topic.set("cleanup.policy", "compact");
-    eventually("the advice is to prune", || {
-        let fix = fix_of(&note(&env)?);
-        (fix.contains("prune.retention") && !fix.contains("verify.interval")).then_some(())
-    });
-    env.configure(set().worker("[verify]\ninterval = '10min'"));
+    env.configure(set().worker("[verify]\ninterval = 'auto'"));
     assert_eq!(note(&env), None);
 }

@@ -54,7 +54,7 @@ pub fn wait_for_readyz(worker: &mut Worker, status: u16, expected: &str) {
     });
 }
 
-/// Waits until the first line says that the worker streams and mentions `remark`, and checks that only its first word is not fine.
+/// Waits until the first line says that the worker streams and mentions `remark`, and checks that the status is incomplete.
 #[track_caller]
 pub fn assert_incomplete(env: &TestEnv, remark: &str) {
     let is_streaming = |line: &str| line.contains("streaming, ") && line.contains(remark);
@@ -63,14 +63,14 @@ pub fn assert_incomplete(env: &TestEnv, remark: &str) {
         is_streaming(output.stdout.lines().next()?).then_some(output)
     });
     assert!(
-        output.code == Some(0) && output.stdout.starts_with("INCOMPLETE: streaming, "),
+        output.code == Some(6) && output.stdout.starts_with("INCOMPLETE: streaming, "),
         "{output:#?}"
     );
     let document = eventually(remark, || {
         let document: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).ok()?;
         is_streaming(document["summary"].as_str()?).then_some(document)
     });
-    assert_eq!(document["status"], "fine");
+    assert_eq!(document["status"], "incomplete");
 }
 
 pub fn wait_until_owed(env: &TestEnv, part: &str, count: u64) {
