@@ -18,7 +18,8 @@ use crate::state::undelivered::not_streamed;
 // A doc comment here would become part of `--help`.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct UnprovenOptions {
-    /// Also publish old events that might already have been published, at the risk of duplicates
+    /// Also publish old events that might already have been published, at the risk of duplicates, and payloads
+    /// that might have been blanked
     #[arg(long, hide_short_help = true)]
     pub repeat_unproven: bool,
     /// Leave such events unpublished, and record them for `backfill --not-streamed`

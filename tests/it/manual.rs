@@ -41,7 +41,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/setup.md", "stack", 4),
     ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/release/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
-    ("docs/testing.md", "sort", 1), // not tested
+    ("docs/testing.md", "sort", 1),      // not tested
     (PRODUCTION, "kafka-configs.sh", 2), // not tested: these need three brokers
     (PRODUCTION, "kafka-reassign-partitions.sh", 2),
     (PRODUCTION, "sudo", 7), // these repeat the commands of the README and of docs/setup.md

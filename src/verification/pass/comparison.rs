@@ -48,7 +48,7 @@ const WORKER_WAIT: Duration = Duration::from_secs(60);
 const RECHECK_BEFORE: Duration = Duration::from_secs(2 * 3600);
 /// How long a pass searches whole topics for the records of rows that are new.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
-/// Without `verify.interval`, a pass reads at least this many old records per second.
+/// Without `verify.rate`, a pass reads at least this many old records per second.
 const SEARCH_RATE: u32 = 50_000;
 /// More new rows than this become backlog, which bounds the temporary files.
 pub(crate) const NEW_ROWS_MAX: u64 = 4 * STEP_ROWS;
@@ -597,7 +597,8 @@ impl Pass<'_> {
             },
         };
         let is_recent = matches!(search, Search::Span(RecordSpan::From(_)) | Search::LookBack);
-        let rate = match is_recent || self.config.verify.is_some() {
+        let is_written = self.config.verify.is_some_and(|it| it.rate.is_some());
+        let rate = match is_recent || is_written {
             true => self.rate,
             false => self.rate.max(SEARCH_RATE),
         };
