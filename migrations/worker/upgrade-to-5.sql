@@ -1,5 +1,5 @@
 -- Converts schema outbox_tailer from version 2, 3 or 4 to version 5. It is one statement, in which the command init puts
--- the file schema.sql in the place that names it. The dry run of that command prints the result.
+-- the file 005.sql in the place that names it. The later files follow it in order. Like 005.sql, it must not change.
 --
 -- It copies the tables to temporary ones, replaces them, and fills the new ones. Table position stays, because its
 -- row's xmin and that of its primary key show whether the server has had a failover or a restore.
@@ -64,7 +64,7 @@ FOR item IN SELECT * FROM old_relation WHERE relname <> 'position' AND relkind =
     EXECUTE format('DROP TABLE outbox_tailer.%I', item.relname);
 END LOOP;
 
-\ir schema.sql
+\ir 005.sql
 
 IF NOT EXISTS (SELECT FROM outbox_tailer.schema_version WHERE version = 5 AND xmin = pg_current_xact_id()::xid) THEN
     RAISE 'this statement must not run in a subtransaction, because its rows would count as copies'

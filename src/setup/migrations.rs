@@ -13,18 +13,16 @@ use crate::postgres::catalog::{columns::check_columns, slot::database};
 use crate::setup::preconditions::{refuse_other_stream, refuse_unsafe_server};
 use crate::state::context::Context;
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
-use crate::state::schema::{self, Shape, VERSION};
+use crate::state::schema::{self, Shape, VERSION, files};
 use crate::state::slot::{diagnosis, position};
 
-const SCHEMA: &str = include_str!("../../migrations/worker/schema.sql");
-const UPGRADE: &str = include_str!("../../migrations/worker/upgrade-to-5.sql");
 const SAMPLE: &str = include_str!("../../migrations/sample/orders.sql");
 
 /// Creates the schema if it is missing.
 pub(super) async fn create(ctx: &Context<'_>) -> Result<()> {
     if !schema::exists(ctx.client()).await? {
         let what = "create schema outbox_tailer";
-        ctx.client().script(what, SCHEMA).await?;
+        ctx.client().script(what, &files::creation_sql()).await?;
         outln!("created schema outbox_tailer, version {VERSION}");
     }
     Ok(())
@@ -35,14 +33,14 @@ pub(super) async fn print_schema(ctx: &Context<'_>, is_brief: bool) -> Result<()
     if !schema::exists(ctx.client()).await? {
         match is_brief {
             true => outln!("-- create schema outbox_tailer, version {VERSION}"),
-            false => print_lines(SCHEMA),
+            false => print_lines(&files::creation_sql()),
         }
     }
     Ok(())
 }
 
-/// Upgrades the schema of an earlier release, which halts the workers of that release. `allowed` are the other
-/// slots whose workers may halt.
+/// Upgrades the schema of an earlier release. The workers of that release then no longer verify or prune, and halt
+/// at the latest when they reconnect. `allowed` are the other slots whose workers may halt.
 ///
 /// For a healthy stream, `check` must first fail wherever the command would fail later. Any other stream is
 /// upgraded before its checks, because the commands that repair it need the new tables. A dry run must end after
@@ -65,7 +63,7 @@ pub(crate) async fn upgrade(
             checked => checked?,
         }
     }
-    let script = UPGRADE.replace("\\ir schema.sql", SCHEMA);
+    let script = files::upgrade_sql(schema::version(ctx.client()).await?);
     if ctx.dry_run {
         print_lines(&script);
         outln!("-- the other steps can be shown only after this upgrade");
@@ -73,7 +71,7 @@ pub(crate) async fn upgrade(
     }
     convert(ctx, &script).await?;
     outln!(
-        "upgraded schema outbox_tailer to version {VERSION}; workers of earlier releases halt, so replace them now"
+        "upgraded schema outbox_tailer to version {VERSION}; replace the workers of earlier releases now, because they no longer verify or prune, and can halt at any time"
     );
     Ok(ControlFlow::Continue(()))
 }
@@ -92,7 +90,7 @@ fn refuse_other_slots(has_stream: bool, others: &[String], allowed: &[String]) -
         "schema outbox_tailer needs an upgrade, but other replication slots use it: {}",
         others.join(", ")
     ))
-    .because("their workers would halt until they are replaced with this release");
+    .because("their workers could halt, and would neither verify nor prune, until they are replaced with this release");
     if !has_stream {
         return Err(error.with_hint("first run init with the configuration of one of those slots"));
     }

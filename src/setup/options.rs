@@ -48,7 +48,7 @@ pub struct InitOptions {
     #[arg(conflicts_with_all = ["from_now", "adopt_slot", "start_over", "accept_kafka", "sample"])]
     #[arg(conflicts_with_all = ["publish_existing", "any_order", "worker_role", "json"])]
     pub accept_lost_topic: Option<String>,
-    /// Upgrade schema outbox_tailer although this other slot uses it, whose workers then halt until they are replaced; can be repeated
+    /// Upgrade schema outbox_tailer although this other slot uses it, whose workers can then halt until they are replaced; can be repeated
     #[arg(long, hide_short_help = true, value_name = "SLOT")]
     pub also_upgrade: Vec<String>,
     /// Seconds to wait for locks and for older transactions

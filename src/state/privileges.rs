@@ -72,15 +72,16 @@ const SETS: &[(PrivilegeSet, Condition, Grant)] = &[
         "audit", "backfill", "blocked_event", "catalog_writer", "delete_count", "destination_start", "expired_events", "incomparable",
         "key_schema", "lost_topic", "mapping", "ownership", "position", "pruned_rows", "pruning", "published_row", "row_ages",
         "schema_version", "sending_row", "skip", "topic_offset", "verification", "watermark"])),
-    (Reader, Always, on_columns(SELECT, "slot, table_oid", &["not_streamed"])),
+    (Reader, Always, on_columns(SELECT, "slot, table_oid", &["not_streamed", "released_row"])),
     (Reader, Always, on_columns(SELECT, "slot, table_oid, id_hash, key_hash, verdict", &["unverified"])),
-    (Reader, SeesKeys, on(SELECT, &["not_streamed"])),
+    (Reader, SeesKeys, on(SELECT, &["not_streamed", "released_row"])),
     (Reader, SeesKeys, on_columns(SELECT, WITHOUT_PAYLOAD, &["set_aside"])),
 
     (Worker, Always, on(&["INSERT"], &["audit"])),
     (Worker, Always, on(&["INSERT", "UPDATE"], &["backfill", "skip"])),
     (Worker, Always, on(WRITE, &["key_schema", "lost_topic", "pruned_rows", "topic_offset"])),
     (Worker, SeesKeys, on(&["DELETE"], &["not_streamed"])),
+    (Worker, SeesKeys, on(&["INSERT", "DELETE"], &["released_row"])),
     (Worker, SeesKeys, on_columns(&["UPDATE"], "wanted, dated_xid, dated_exactly, written_by, written_to", &["set_aside"])),
     (Worker, Verifies, on(ALL, &["unverified"])),
     (Worker, Verifies, on(&["INSERT", "UPDATE"], &["verification"])),
@@ -197,7 +198,7 @@ mod tests {
 
     #[test]
     fn an_owner_may_read_every_table_of_the_schema() {
-        let schema = include_str!("../../migrations/worker/schema.sql");
+        let schema = crate::state::schema::files::creation_sql();
         let created = schema.lines().filter_map(|line| {
             let (_, name) = line.strip_prefix("CREATE TABLE ")?.split_once('.')?;
             name.strip_suffix(" (")

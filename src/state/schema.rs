@@ -1,5 +1,7 @@
 //! Schema `outbox_tailer` as a whole: its shape, its version, and the rows that a slot has in it.
 
+pub(crate) mod files;
+
 use postgres_protocol::escape::escape_literal;
 
 use crate::core::Step;
@@ -7,8 +9,8 @@ use crate::core::{Diagnostic, quote::Command};
 use crate::error::{Cause, Error, Refusal, Result};
 use crate::postgres::Query;
 
-/// The version that `migrations/worker/schema.sql` records.
-pub(crate) const VERSION: i32 = 5;
+/// The version that this program needs.
+pub(crate) const VERSION: i32 = files::NEWEST;
 
 /// The key of the advisory lock that serializes setup commands.
 pub(super) const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
@@ -26,12 +28,10 @@ pub(crate) enum Shape {
 impl Shape {
     /// Fails with a refusal if the schema is newer than this program.
     pub(crate) async fn read(client: &impl Query) -> Result<Self> {
-        let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
         if !exists(client).await? {
             return Ok(Self::Missing);
         }
-        let what = "read outbox_tailer.schema_version";
-        match client.one(what, sql, &[]).await? {
+        match version(client).await? {
             VERSION => Ok(Self::Current),
             ..VERSION => Ok(Self::Earlier),
             found => {
@@ -70,6 +70,13 @@ pub(crate) async fn exists(client: &impl Query) -> Result<bool> {
     client.one(READ_CATALOGS, sql, &[]).await
 }
 
+/// Returns the version of the schema, which must exist.
+pub(crate) async fn version(client: &impl Query) -> Result<i32> {
+    let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
+    let what = "read outbox_tailer.schema_version";
+    client.one(what, sql, &[]).await
+}
+
 /// Returns the quoted name of the role that owns the position table.
 pub(crate) async fn owner(client: &impl Query) -> Result<String> {
     let sql = "SELECT relowner::regrole::text FROM pg_class WHERE oid = 'outbox_tailer.position'::regclass";
@@ -96,6 +103,7 @@ pub(crate) async fn flush_wal(client: &impl Query) -> Result<()> {
 /// The kinds of rows that a slot has besides its position row.
 #[derive(Clone, Copy)]
 pub(crate) enum SlotRows {
+    /// The entries of never streamed rows, including the released ones.
     NotStreamed,
     /// The existing rows that `init` has published.
     Published,
@@ -131,7 +139,7 @@ impl SlotRows {
         let slot = escape_literal(slot);
         let delete = |table| format!("DELETE FROM outbox_tailer.{table} WHERE slot = {slot}");
         match self {
-            Self::NotStreamed => delete("not_streamed"),
+            Self::NotStreamed => ["not_streamed", "released_row"].map(delete).join(";\n"),
             Self::Published => ["published_row", "sending_row"].map(delete).join(";\n"),
             Self::Watermarks => delete("watermark"),
             // The counts of commands outlast the slot, as their audit records do.
