@@ -28,8 +28,8 @@ pub use formats::{avro, canonical_json, convert, schemas, subject};
 pub use mapping::outbox_config::Outbox;
 pub use mapping::plan::{Source, Sources};
 pub use mapping::{
-    dead_letter, hazards, key_template, member, outbox_config, outbox_event, record, routing, row,
-    topics, value_map,
+    dead_letter, hazards, key_template, member, outbox_config, outbox_event, record,
+    record_settings, routing, row, topics, value_map,
 };
 pub use start::{fork, recovery, start_check, startup};
 pub use text::diagnostic::Diagnostic;

@@ -197,6 +197,7 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         embedded_json: _,
         envelope_schema: _,
         omits_null_headers: _,
+        decimals,
         leaves_out_missing: _,
         on_poison: _,
         members: _,
@@ -259,7 +260,7 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         ),
         ("headers", same_headers),
         ("header_format", same_form(*header_form, theirs.header_form)),
-        ("decimals", ours.decimals == theirs.decimals),
+        ("decimals", *decimals == theirs.decimals),
         ("timestamp_column", *timestamp == theirs.timestamp),
     ]
 }

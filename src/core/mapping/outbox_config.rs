@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use num_bigint::BigInt;
 
-use crate::core::formats::convert::{self, Column, Format, Rfc3339, Unit};
+use crate::core::formats::convert::{self, Column, Decimals, Format, Rfc3339, Unit};
 use crate::core::formats::subject::{SchemaChoice, SubjectTemplate};
 use crate::core::mapping::key_template::KeyTemplate;
 use crate::core::mapping::member::{Delayed, Member};
@@ -68,6 +68,8 @@ pub struct Outbox {
     pub header_form: Format,
     /// Whether a header is omitted if its value is null after the conversion to `header_form`.
     pub omits_null_headers: bool,
+    /// How the formats other than text write a `numeric`. The catalog's columns carry it to the converters.
+    pub decimals: Decimals,
     /// Whether headers and envelope fields are omitted, rather than an error, if their column does
     /// not exist.
     pub leaves_out_missing: bool,
@@ -170,6 +172,7 @@ impl Outbox {
             headers: Vec::new(),
             header_form: Format::Text,
             omits_null_headers: false,
+            decimals: Decimals::default(),
             leaves_out_missing: false,
             timestamp: Time::Produce,
             on_poison: OnPoison::Stop,

@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::formats::convert::{self, Column, Format};
+use crate::core::formats::convert::{self, Column};
 use crate::core::formats::schemas::InputKind;
 use crate::core::mapping::member::BoundMembers;
-use crate::core::mapping::outbox_config::{ColumnLayout, Header, NullKey, OnPoison, Outbox, Time};
+use crate::core::mapping::outbox_config::{ColumnLayout, NullKey, OnPoison, Outbox, Time};
 use crate::core::mapping::outbox_event::{
     BYTEA_OID, BindError, Binding, ColumnName, Mapping, OutboxEvent, SharedOwnership,
 };
 use crate::core::mapping::record::{Draft, TopicMetadata, Unpublishable, unix_ms};
+use crate::core::mapping::record_settings::RecordSettings;
 use crate::core::mapping::row::{Event, RowFormat};
 use crate::core::mapping::topics::{TopicIndex, Topics};
 use crate::core::wal::pgoutput::Relation;
@@ -67,50 +68,6 @@ pub(in crate::core) struct TablePlan {
     catalog: Vec<Column>,
     /// The destination topic, if it is the same for all events and was known at the start.
     pub fixed_topic: Option<TopicIndex>,
-}
-
-/// Returns whether the settings can make a record differ from the text of the row's columns.
-fn changes_values(outbox: &Outbox) -> bool {
-    // Every field is named, so that a new one must be considered here.
-    let Outbox {
-        key_form,
-        payload_form,
-        tombstones,
-        envelope,
-        headers,
-        header_form,
-        omits_null_headers,
-        schema: _,
-        table: _,
-        prefix: _,
-        topic: _,
-        id: _,
-        id_header: _,
-        key: _,
-        key_schema: _,
-        null_key: _,
-        partitioner: _,
-        partition: _,
-        payload: _,
-        payload_schema: _,
-        payload_record: _,
-        omits_null_fields: _,
-        envelope_payload: _,
-        embedded_json: _,
-        envelope_schema: _,
-        leaves_out_missing: _,
-        timestamp: _,
-        on_poison: _,
-        members: _,
-        delayed: _,
-    } = outbox;
-    *tombstones
-        || *omits_null_headers
-        || !envelope.is_empty()
-        || [*key_form, *payload_form, *header_form] != [Format::Text; 3]
-        || headers
-            .iter()
-            .any(|header| !matches!(header, Header::Column(..)))
 }
 
 impl TablePlan {
@@ -203,7 +160,7 @@ impl TablePlan {
             .columns()
             .take(3 + self.layout.headers.end)
             .map(column);
-        let converts = changes_values(outbox)
+        let converts = RecordSettings::of(outbox).converts
             || !shown.all(|column: Result<_, BindError>| {
                 column.is_ok_and(|column| column.type_oid != BYTEA_OID)
             });

@@ -82,6 +82,15 @@ impl IdColumn {
         Ok(columns)
     }
 
+    /// Returns the transaction that has last altered, renamed or dropped the column, unless its table is gone.
+    pub(crate) async fn last_writer(&self, client: &impl Query) -> Result<Option<Xid>> {
+        let sql = "SELECT xmin FROM pg_attribute WHERE attrelid = $1 AND attnum = $2";
+        let what = "read the earlier id column of the outbox table";
+        client
+            .optional(what, sql, &[&self.table, &self.number])
+            .await
+    }
+
     /// Returns whether the rows have other ids than they had in the `earlier` column. A new name changes
     /// no id, and a cast at most its spelling. But no cast leads from a number to a UUID, or back.
     pub(crate) fn replaces(&self, earlier: &IdColumn) -> bool {

@@ -13,9 +13,9 @@ use tokio_postgres::{Row, types::Json};
 
 use super::position::{PositionRow, destinations::stored_hash};
 use crate::config::{Config, TableConfig};
-use crate::core::outbox_config::{Header, OnPoison};
-use crate::core::outbox_event::ColumnName;
+use crate::core::outbox_config::OnPoison;
 use crate::core::quote;
+use crate::core::record_settings::RecordSettings;
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::id_column::{IdColumn, PresentIdColumn};
@@ -78,26 +78,43 @@ impl<T> Used<T> {
     }
 }
 
+impl Used<Hash> {
+    /// Compares these stored settings with the `present` ones. Unknown settings equal any.
+    fn change_to(&self, present: &Self) -> Change {
+        self.change(self.settings.is_some() && self.settings != present.settings)
+    }
+}
+
+/// The hash of a description in [`RecordSettings`]. It is `None` from an upgrade until the next session.
+type Hash = Option<String>;
+
 /// The settings of one table.
 #[derive(Debug, Clone, PartialEq)]
 struct Mapping {
     /// The server to which the transaction ids apply.
     system_identifier: String,
     id: Used<IdColumn>,
-    /// The hashes of the settings.
-    value: Used<String>,
-    headers: Used<String>,
+    /// The setting `id`. If it lists several columns, a migration can make another of them the id.
+    id_setting: Hash,
+    value: Used<Hash>,
+    headers: Used<Hash>,
     dead_letter_topic: Used<Option<String>>,
 }
 
 impl Mapping {
     fn of(table: &TableConfig, id: IdColumn, row: &PositionRow) -> Self {
-        let [value, headers] = settings(table).map(|text| Used::new(stored_hash(&text)));
+        let outbox = crate::core::Outbox {
+            decimals: table.decimals,
+            ..table.outbox.clone()
+        };
+        let settings = RecordSettings::of(&outbox);
+        let hash = |description: &str| Some(stored_hash(description));
         Mapping {
             system_identifier: row.system_identifier.clone(),
             id: Used::new(id),
-            value,
-            headers,
+            id_setting: hash(&settings.id),
+            value: Used::new(hash(&settings.value)),
+            headers: Used::new(hash(&settings.headers)),
             dead_letter_topic: Used::new(match &table.on_poison {
                 OnPoison::DeadLetter(topic) => Some(topic.clone()),
                 OnPoison::Stop | OnPoison::ParkKey => None,
@@ -121,6 +138,7 @@ impl Mapping {
         Mapping {
             system_identifier: row.get("system_identifier"),
             id: used(row, id, "id_before"),
+            id_setting: row.get("id_hash"),
             value: used(row, row.get("value_hash"), "value_before"),
             headers: used(row, row.get("headers_hash"), "headers_before"),
             dead_letter_topic: used(
@@ -144,6 +162,7 @@ impl Mapping {
             "id_attnum": id.number,
             "id_kind": id.kind,
             "id_before": self.id.before,
+            "id_hash": self.id_setting,
             "value_hash": self.value.settings,
             "value_before": self.value.before,
             "headers_hash": self.headers.settings,
@@ -158,45 +177,19 @@ impl Mapping {
     fn changes(&self, noted: &Mapping, migrated_by: FullXid) -> MappingChanges {
         let (id, earlier_id) = (&self.id.settings, &noted.id.settings);
         let is_replaced = id.replaces(earlier_id);
+        // The worker follows a migration without a restart, to any column that its own setting names.
+        let is_followed = id.name == earlier_id.name || self.id_setting == noted.id_setting;
         MappingChanges {
-            id: match is_replaced && id.name == earlier_id.name {
-                // The worker follows a migration without a restart.
+            id: match is_replaced && is_followed {
                 true => Change::Before(migrated_by + 1),
                 false => noted.id.change(is_replaced),
             },
-            value: (noted.value).change(self.value.settings != noted.value.settings),
-            headers: (noted.headers).change(self.headers.settings != noted.headers.settings),
+            value: noted.value.change_to(&self.value),
+            headers: noted.headers.change_to(&self.headers),
             dead_letter_topic: (noted.dead_letter_topic)
                 .change(self.dead_letter_topic.settings != noted.dead_letter_topic.settings),
         }
     }
-}
-
-/// Describes the settings of a record's value, and those of its headers. If a release describes equal
-/// settings otherwise, the upgrade counts as a change.
-fn settings(table: &TableConfig) -> [String; 2] {
-    let members = |fields: &[Header], payload: Option<&ColumnName>| {
-        let columns = fields.iter().filter_map(Header::column).chain(payload);
-        Vec::from_iter(columns.filter_map(|column| table.member(column)))
-    };
-    let payload = (
-        &table.payload,
-        table.payload_form,
-        table.payload_schema.is_some(),
-        &table.payload_record,
-        table.tombstones,
-        members(&table.envelope, Some(&table.payload)),
-    );
-    let envelope = (
-        &table.envelope,
-        table.omits_null_fields,
-        &table.envelope_payload,
-        &table.embedded_json,
-        &table.envelope_schema,
-    );
-    let envelope = (!table.envelope.is_empty()).then_some(envelope);
-    let headers = (&table.headers, members(&table.headers, None));
-    [format!("{payload:?} {envelope:?}"), format!("{headers:?}")]
 }
 
 /// The changes of the configured tables.
@@ -297,15 +290,23 @@ async fn migrated_by(
     present: &PresentIdColumn,
     noted: &Mapping,
 ) -> Result<FullXid> {
-    if !present.column.replaces(&noted.id.settings) {
+    let earlier = &noted.id.settings;
+    if !present.column.replaces(earlier) {
         return Ok(FullXid::ZERO);
     }
+    let other_writer = if present.column.table != earlier.table {
+        // Another table gets its name after it has been filled.
+        Some(present.table_xmin)
+    } else if present.column.name != earlier.name {
+        // A column that is listed later becomes the id when the earlier one is dropped or renamed.
+        earlier.last_writer(client).await?
+    } else {
+        None
+    };
     let chronology = Chronology::read(client).await?;
-    // Another table gets its name after it has been filled.
-    let is_another_table = present.column.table != noted.id.settings.table;
-    let renamed_by = is_another_table.then(|| chronology.of_catalog_row(present.table_xmin));
+    let other_writer = other_writer.map(|xmin| chronology.of_catalog_row(xmin));
     let altered_by = chronology.of_catalog_row(present.column_xmin);
-    Ok(altered_by.max(renamed_by.unwrap_or_default()))
+    Ok(altered_by.max(other_writer.unwrap_or_default()))
 }
 
 #[cfg(test)]
@@ -324,36 +325,67 @@ mod tests {
         Mapping {
             system_identifier: "7".to_owned(),
             id: Used::new(id),
-            value: Used::new("a".to_owned()),
+            id_setting: Some("listed".to_owned()),
+            value: Used::new(Some("a".to_owned())),
             headers: Used {
-                settings: "b".to_owned(),
+                settings: Some("b".to_owned()),
                 before: Some(FullXid(20)),
             },
             dead_letter_topic: Used::new(None),
         }
     }
 
+    const EARLIER: Change = Change::Before(FullXid(20));
+    const MIGRATED: Change = Change::Before(FullXid(31));
+
+    /// Returns the changes of the id, the value and the headers from `noted` to the edited [`stored`] settings.
+    fn changes(noted: &Mapping, edit: fn(&mut Mapping)) -> [Change; 3] {
+        let mut present = stored();
+        edit(&mut present);
+        let changes = present.changes(noted, FullXid(30));
+        [changes.id, changes.value, changes.headers]
+    }
+
+    fn use_another_id_column(mapping: &mut Mapping) {
+        (mapping.id.settings.name, mapping.id.settings.number) = ("new".into(), 2);
+    }
+
     #[test]
     fn only_a_migration_or_a_worker_dates_a_change() {
-        let noted = stored();
-        let changes = |change: fn(&mut Mapping)| {
-            let mut present = noted.clone();
-            change(&mut present);
-            let MappingChanges {
-                id, value, headers, ..
-            } = present.changes(&noted, FullXid(30));
-            [id, value, headers]
-        };
-        let (none, earlier) = (Change::None, Change::Before(FullXid(20)));
-        assert_eq!(changes(|_| {}), [none, none, earlier]);
+        let (noted, none) = (&stored(), Change::None);
+        assert_eq!(changes(noted, |_| {}), [none, none, EARLIER]);
         assert_eq!(
-            changes(|it| it.headers.settings.clear()),
+            changes(noted, |it| it.headers.settings = Some("c".into())),
             [none, none, Change::Unused]
         );
-        let migrated = changes(|it| it.id.settings.kind = IdKind::Uuid);
-        assert_eq!(migrated[0], Change::Before(FullXid(31)));
-        let configured =
-            changes(|it| (it.id.settings.name, it.id.settings.number) = ("new".into(), 2));
-        assert_eq!(configured[0], Change::Unused);
+        let retyped = changes(noted, |it| it.id.settings.kind = IdKind::Uuid);
+        assert_eq!(retyped[0], MIGRATED);
+    }
+
+    #[test]
+    fn another_id_column_is_a_migration_only_under_the_workers_own_setting() {
+        let mut noted = stored();
+        assert_eq!(changes(&noted, use_another_id_column)[0], MIGRATED);
+        for setting in [Some("other".to_owned()), None] {
+            noted.id_setting = setting;
+            assert_eq!(changes(&noted, use_another_id_column)[0], Change::Unused);
+            assert_eq!(changes(&noted, |_| {})[0], Change::None);
+        }
+    }
+
+    #[test]
+    fn unknown_settings_equal_any_and_keep_the_dates_of_earlier_changes() {
+        let mut noted = stored();
+        (noted.value.settings, noted.headers.settings) = (None, None);
+        assert_eq!(changes(&noted, |_| {})[1..], [Change::None, EARLIER]);
+    }
+
+    /// Users' databases have such hashes. `printf 'tombstones\n' | sha256sum` begins with this one.
+    #[test]
+    fn the_hash_of_a_description_never_changes() {
+        assert_eq!(
+            stored_hash("tombstones\n"),
+            "fdb3265cb4a0391c75b059188a25db5f"
+        );
     }
 }

@@ -19,8 +19,8 @@ use tokio_postgres::types::Json;
 use super::row::PositionRow;
 use crate::config::{Config, TableConfig};
 use crate::core::Step;
-use crate::core::convert::Format;
 use crate::core::quote::Command;
+use crate::core::record_settings::{Identity, RecordSettings};
 use crate::core::{Diagnostic, quote};
 use crate::error::Result;
 use crate::postgres::Query;
@@ -43,17 +43,18 @@ enum Setting {
 impl Setting {
     const ALL: [Self; 2] = [Setting::Route, Setting::Format];
 
-    /// Returns the name of a table's entry, and the value that is recorded for it.
+    /// Returns the name of a table's entry, and the value that is recorded for it, whose text must not change.
     fn of(self, table: &TableConfig) -> (String, String) {
         let value = match self {
             Setting::Route => table.topic.route(),
             Setting::Format => {
-                let key_format = match table.key_schema {
-                    Some(_) => "avro",
-                    None => format_name(table.key_form),
-                };
-                let header_format = format_name(table.header_form);
-                json!([key_format, header_format, table.id_header, table.key.0]).to_string()
+                let Identity {
+                    key,
+                    key_format,
+                    id_header,
+                    header_format,
+                } = RecordSettings::of(table).identity;
+                json!([key_format, header_format, id_header, key.0]).to_string()
             }
         };
         (table.entry(), value)
@@ -61,19 +62,6 @@ impl Setting {
 
     fn configured(self, config: &Config) -> BTreeMap<String, String> {
         config.entries().map(|table| self.of(table)).collect()
-    }
-}
-
-/// Returns the stored name of a format, which must not change.
-fn format_name(format: Format) -> &'static str {
-    match format {
-        Format::Text => "text",
-        Format::Connect(_) => "connect",
-        Format::Java(_) => "java",
-        Format::Integer => "integer",
-        Format::Json { schema: false, .. } => "json",
-        Format::Json { schema: true, .. } => "json_schema",
-        Format::Expanded { .. } | Format::ExpandedJava { .. } => "expanded",
     }
 }
 
