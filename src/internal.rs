@@ -14,6 +14,7 @@ pub use crate::outbox::topic::{ReadStart, read_topic};
 pub use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 pub use crate::postgres::replication::{StreamMessage, take};
 pub use crate::prune::background::prune_as_worker;
+pub use crate::state::schema::files::upgrade_sql;
 pub use crate::verification::verdict::verdicts;
 
 pub mod cli {

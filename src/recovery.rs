@@ -272,6 +272,7 @@ async fn replace_slot(
             entries.delete_for_rows(&transaction, &table.from).await?;
         }
     }
+    rows.move_released(&transaction).await?;
     let record = omissions::record(&transaction, ctx.slot_name(), &rows.tables, &omitted);
     interruptible(record).await?;
     transaction.commit().await.could_not(READ_TABLE)?;

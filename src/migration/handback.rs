@@ -353,6 +353,7 @@ async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Resul
             | Standing::Skipped
             | Standing::Pollers
             | Standing::DeadLetter
+            | Standing::Released
             | Standing::Bypassed
             | Standing::Polled
             | Standing::Unproven

@@ -297,6 +297,7 @@ pub(crate) async fn record_not_streamed(
                 Standing::Pollers
                 | Standing::NotStreamed
                 | Standing::DeadLetter
+                | Standing::Released
                 | Standing::Bypassed
                 | Standing::Polled
                 | Standing::Disputed

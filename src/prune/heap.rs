@@ -25,6 +25,7 @@ use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::condition::Condition;
 use crate::state::rows::deletes::record_pruning;
 use crate::state::rows::pruning::KeepReason;
+use crate::state::undelivered::not_streamed::released::{self, ReleasedRows};
 
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
 /// request on the parent table.
@@ -71,7 +72,7 @@ pub(super) async fn prune(
         let references = References::to(client, heap).await?;
         for tries in 1.. {
             let began = Instant::now();
-            match drop_partition(client, proven, heap, &references, limits).await {
+            match drop_partition(client, rules, heap, &references, limits).await {
                 Err(e) if has_sqlstate(&e, LOCKED) => sleep(limits.pause).await,
                 Err(e) if has_sqlstate(&e, UNDROPPABLE) => break,
                 dropped => {
@@ -98,8 +99,14 @@ pub(super) async fn prune(
         report.leave(name, format!("events might be {text}, and this role cannot read that table; GRANT SELECT on it so that prune can find the unreferenced events"));
         return Ok(());
     }
+    let source = RowSource::of(client, rules, heap).await?;
+    let mut released = rules.released();
+    if released.is_some() && source.rejects_returning(client).await? {
+        released = None;
+    }
     let mut pruner = RowPruner {
-        source: RowSource::of(client, rules, heap).await?,
+        source,
+        released,
         client,
         slot,
         proven,
@@ -111,7 +118,7 @@ pub(super) async fn prune(
         is_changed: false,
     };
     let mut scan = pruner.scan_statement(&rules.old_events(), &rules.reason());
-    let mut delete = RepeatedStatement::new(format!("DELETE {}", pruner.batch_sql()));
+    let mut delete = pruner.delete_statement();
     let floors = floors.of(heap.oid, heap.filenode);
     let mut pages = page_ranges(heap);
     let is_backward = pruner.references.has_self_reference();
@@ -193,12 +200,12 @@ async fn is_expired(client: &Client, heap: &Heap, limits: &PruneLimits) -> Resul
 /// Returns the number of rows that were dropped, or `None` if the partition must be kept.
 async fn drop_partition(
     client: &mut Client,
-    proven: &Condition,
+    rules: &TableRules<'_>,
     heap: &Heap,
     references: &References,
     limits: &PruneLimits,
 ) -> SqlResult<Option<u64>> {
-    let name = &heap.name;
+    let (name, proven) = (&heap.name, rules.deletable());
     let scan = format!(
         "SELECT count(*), coalesce(bool_and({proven} AND NOT {} AND ({}) IS NULL), true) FROM ONLY {name} r",
         heap.is_delayed,
@@ -235,6 +242,10 @@ async fn drop_partition(
     let Some(rows) = droppable(transaction.query_one(&scan, &[]).await?) else {
         return Ok(None);
     };
+    if let Some(released) = rules.released() {
+        let delete = released.delete_for_rows_sql(&format!("ONLY {name} r"));
+        transaction.execute(&delete, &[]).await?;
+    }
     // Foreign keys that reference the partition would block DROP TABLE. Detaching removes them,
     // provided that no row is referenced.
     if !references.0.is_empty() {
@@ -303,11 +314,20 @@ impl RowSource {
             },
         })
     }
+
+    /// Returns whether a rule replaces deletes from the relation (PostgreSQL manual, "CREATE RULE").
+    async fn rejects_returning(&self, client: &Client) -> Result<bool> {
+        let sql = "SELECT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = to_regclass($1) AND ev_type = '4' AND is_instead)";
+        let what = "read the rules of the outbox table";
+        client.one(what, sql, &[&self.relation]).await
+    }
 }
 
 struct RowPruner<'a> {
     client: &'a mut Client,
     source: RowSource,
+    /// The entries that are deleted together with their rows. They stay if a DELETE cannot return its rows.
+    released: Option<&'a ReleasedRows>,
     /// The slot that records each batch before it is deleted.
     slot: &'a str,
     /// See [`TableRules::deletable`].
@@ -343,6 +363,15 @@ impl RowPruner<'_> {
             self.source.from_where,
         );
         RepeatedStatement::new(sql)
+    }
+
+    /// Returns the statement of [`Self::delete`]. Only its result shows which rows a trigger has kept.
+    fn delete_statement(&self) -> RepeatedStatement {
+        let returning = self
+            .released
+            .map(|it| format!(" RETURNING {}", it.of_row()));
+        let (rows, returning) = (self.batch_sql(), returning.unwrap_or_default());
+        RepeatedStatement::new(format!("DELETE {rows}{returning}"))
     }
 
     /// Returns the FROM and WHERE clauses for the rows of batch `$1` that may be deleted. Each row is
@@ -483,7 +512,14 @@ impl RowPruner<'_> {
             return Ok(DeleteOutcome::Changed);
         }
         let before = self.references.changes(&transaction).await?;
-        let deleted = delete.execute(&transaction, &[&rows]).await?;
+        let deleted = if self.released.is_some() {
+            let deleted = delete.query(&transaction, &[&rows]).await?;
+            let entries = deleted.iter().flat_map(|row| row.get::<_, Vec<String>>(0));
+            released::delete(&transaction, &Vec::from_iter(entries)).await?;
+            deleted.len() as u64
+        } else {
+            delete.execute(&transaction, &[&rows]).await?
+        };
         let after = self.references.changes(&transaction).await?;
         if let Some(((text, _), _)) = before
             .into_iter()

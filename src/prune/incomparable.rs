@@ -70,7 +70,9 @@ async fn count(client: &Client, config: &Config) -> Result<u64> {
         let Some(oid) = row.descriptor.table(&table.name()).map(|it| it.oid) else {
             continue;
         };
-        let mut standings = Standings::without_state(client, table, oid).await?;
+        let mut standings = Standings::without_state(client, table, oid)
+            .await?
+            .for_pruning();
         standings.read_state(client, &[slot], table).await?;
         let mut verified = stored.iter().flat_map(|it| &it.cursor.tables);
         let verified = verified.find(|it| it.oid == oid);

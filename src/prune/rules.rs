@@ -23,6 +23,7 @@ use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::standing::{Standing, Standings};
 use crate::state::rows::verification::{VerificationRow, VerifiedTable};
 use crate::state::rows::watermark::{Watermark, statistics_since};
+use crate::state::undelivered::not_streamed::released::ReleasedRows;
 use crate::state::undelivered::unverified::{self, Listed};
 use crate::verification::judgement::{Answer, Fate, Policy, Proof, RowFacts, judge};
 
@@ -190,6 +191,11 @@ impl<'a> TableRules<'a> {
             needs_proof,
             slots,
         }))
+    }
+
+    /// Returns the slots' released entries, which are deleted together with their rows.
+    pub(super) fn released(&self) -> Option<&ReleasedRows> {
+        self.standings.released.as_ref()
     }
 
     /// Returns the other slots that have rows which only an operator can release.

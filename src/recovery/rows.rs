@@ -31,6 +31,7 @@ use crate::state::context::Context;
 use crate::state::rows::standing::Standing;
 use crate::state::slot::forks::Forks;
 use crate::state::slot::snapshot;
+use crate::state::undelivered::not_streamed::released::{self, ReleasedRows};
 use crate::state::undelivered::not_streamed::{self, Entries};
 use crate::state::undelivered::{quarantine, withheld};
 
@@ -76,11 +77,17 @@ impl<'a> OutboxRows<'a> {
     ) -> Result<Self> {
         let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
         let filters = RowFilters::of(client, ctx.config).await?;
+        let oids = Vec::from_iter(sources.tables.iter().map(|source| source.oid));
         let (mut tables, mut labels) = (Vec::new(), Vec::new());
         for (table, source) in config.tables.iter().zip(&sources.tables) {
-            let table = StoredTable::read(client, slot, table, source.oid)
+            let mut table = StoredTable::read(client, slot, table, source.oid)
                 .await?
                 .with_row_filters(&filters);
+            if let replaced @ Some(_) = replaced_table(plan, &oids, &table) {
+                let event = &table.standings.event;
+                table.standings.released =
+                    ReleasedRows::read(client, &[slot], event, replaced).await?;
+            }
             labels.push(Fingerprinter::new(source, &table));
             tables.push(table);
         }
@@ -157,15 +164,25 @@ impl<'a> OutboxRows<'a> {
         transaction: &Transaction<'_>,
         table: &StoredTable,
     ) -> Result<Option<Entries>> {
-        let recorded = (self.plan.row.as_ref()).and_then(|row| row.descriptor.table(&table.name));
-        let Some(replaced) =
-            recorded.filter(|old| old.oid != table.oid && !self.oids().contains(&old.oid))
-        else {
+        let Some(replaced) = replaced_table(self.plan, &self.oids(), table) else {
             return Ok(None);
         };
         let mut event = table.standings.event.clone();
-        event.table = replaced.oid;
+        event.table = replaced;
         Entries::read(transaction, &[&self.config.postgres.slot], &event).await
+    }
+
+    /// Gives the released entries of each replaced table to the table that has its name now.
+    pub(super) async fn move_released(&self, transaction: &Transaction<'_>) -> Result<()> {
+        let (slot, oids) = (&self.config.postgres.slot, self.oids());
+        for table in &self.tables {
+            if table.standings.released.is_some()
+                && let Some(replaced) = replaced_table(self.plan, &oids, table)
+            {
+                released::move_to_table(transaction, slot, replaced, table.oid).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the events that were never streamed, and whose rows were copied to another table.
@@ -210,6 +227,7 @@ impl<'a> OutboxRows<'a> {
             | Standing::Pollers
             | Standing::NotStreamed
             | Standing::DeadLetter
+            | Standing::Released
             | Standing::Polled
             | Standing::Disputed
             | Standing::Acknowledged => false,
@@ -476,6 +494,12 @@ impl<'a> OutboxRows<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the OID of the table whose name `table` has taken, unless that is one of the `configured` ones.
+fn replaced_table(plan: &RecoveryPlan, configured: &[u32], table: &StoredTable) -> Option<u32> {
+    let recorded = plan.row.as_ref()?.descriptor.table(&table.name)?;
+    Some(recorded.oid).filter(|oid| !configured.contains(oid))
 }
 
 /// Applies `--order-by`. Fails if the server does not offer that order.

@@ -249,6 +249,9 @@ impl EntryMatcher<'_> {
                 entries.existed()
             );
         }
+        if let Some(released) = &standings.released {
+            is_unproven += &format!(" AND NOT {}", released.covers());
+        }
         let names = Vec::from_iter(entries.iter().filter_map(|entry| {
             let key = str::from_utf8(entry.key.as_deref().unwrap_or_default()).ok()?;
             (!key.contains('\0')).then_some((&entry.id, key))

@@ -57,6 +57,7 @@ pub(crate) fn omission(standing: Standing, includes_skipped: bool) -> Option<&'s
         Standing::DeadLetter | Standing::PartialDeadLetter => Some("dead_letter"),
         Standing::Pollers | Standing::Bypassed => Some("pollers"),
         Standing::NotStreamed
+        | Standing::Released
         | Standing::Polled
         | Standing::Unproven
         | Standing::Disputed

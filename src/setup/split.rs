@@ -111,6 +111,7 @@ pub(super) async fn carry_over(
             Standing::Skipped
             | Standing::Pollers
             | Standing::DeadLetter
+            | Standing::Released
             | Standing::Bypassed
             | Standing::Polled
             | Standing::Acknowledged => false,

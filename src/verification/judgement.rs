@@ -17,8 +17,9 @@
 //! `unverified` lists it, and an alert fires.
 //!
 //! The standing comes first. A parked, skipped or never streamed row is kept whatever Kafka has, and a pending one
-//! waits. A poller's mark of delivery needs no record, and a row from before a takeover is incomparable instead of
-//! missing. Compaction excuses no row that the stream might have omitted, such as one of an attached partition.
+//! waits. A poller's mark of delivery needs no record, and neither does a released row. A row from before a takeover is
+//! incomparable instead of missing. Compaction excuses no row that the stream might have omitted, such as one of an
+//! attached partition.
 //!
 //! A change excuses only the part of the record that it has changed: after a new header, the value must still be
 //! equal. No change clears a listed event, because the change would hide the fault for which the event was listed.
@@ -192,7 +193,9 @@ pub(crate) fn judge(answer: Answer, row: RowFacts, policy: Policy) -> Judgement 
 /// Returns the reason to keep a row with this standing, whatever Kafka has.
 fn kept_for(standing: Standing) -> Option<KeepReason> {
     match standing {
-        Standing::Acknowledged | Standing::Polled | Standing::DeadLetter => None,
+        Standing::Acknowledged | Standing::Polled | Standing::DeadLetter | Standing::Released => {
+            None
+        }
         Standing::Parked => Some(KeepReason::Parked),
         Standing::Skipped | Standing::PartialDeadLetter => Some(KeepReason::Skipped),
         Standing::NotStreamed => Some(KeepReason::NotStreamed),
@@ -405,6 +408,12 @@ mod tests {
                 Standing::Polled,
                 Progress::Confirmed,
                 (V::Pollers, Delete),
+            ),
+            (
+                absent,
+                Standing::Released,
+                Progress::Confirmed,
+                (V::Released, Delete),
             ),
             (
                 absent,

@@ -402,9 +402,14 @@ impl RowScan<'_> {
         // Before `init`, no row is skipped or filtered out.
         let stored = match history.position {
             None => StoredTable::describe(client, table, oid).await?,
-            Some(_) => StoredTable::read(client, &self.config.postgres.slot, table, oid)
-                .await?
-                .with_row_filters(&history.filters),
+            Some(_) => {
+                let slot = &self.config.postgres.slot;
+                let mut stored = StoredTable::read(client, slot, table, oid).await?;
+                (stored.standings)
+                    .read_never_streamed(&self.snapshot, &[slot])
+                    .await?;
+                stored.with_row_filters(&history.filters)
+            }
         };
         Ok((stored, changes))
     }

@@ -58,6 +58,7 @@ pub(crate) enum Verdict {
     DeadLetter,
     Skipped,
     NotStreamed,
+    Released,
     /// If consumers lack the event, run `backfill --id`.
     Pollers,
     Present,
@@ -81,6 +82,7 @@ impl From<Standing> for Verdict {
             Standing::DeadLetter | Standing::PartialDeadLetter => Verdict::DeadLetter,
             Standing::Pollers | Standing::Polled => Verdict::Pollers,
             Standing::NotStreamed => Verdict::NotStreamed,
+            Standing::Released => Verdict::Released,
             Standing::Disputed => Verdict::Disputed,
             Standing::Bypassed | Standing::Unproven | Standing::Acknowledged => Verdict::Missing,
         }
@@ -224,6 +226,9 @@ impl Verdict {
                 "not_streamed",
                 "written before the slot was created, or in an accepted gap",
             ),
+            Verdict::Released => {
+                accounted_for("released", "never streamed, and released by an operator")
+            }
             Verdict::Pollers => accounted_for(
                 "pollers",
                 "the pollers' events; their records count only if they equal the worker's, so only a consumer can tell whether a poller has skipped one",

@@ -4,6 +4,7 @@
 mod baseline;
 mod conversion;
 mod live;
+mod migrations;
 mod observations;
 mod parked;
 mod rows;

@@ -105,11 +105,6 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
             "released {} for pruning; recorded in outbox_tailer.audit",
             counted(count, "event")
         );
-        if found.not_streamed > 0 {
-            outln!(
-                "until `prune` has deleted the never streamed rows, verification can find them missing, and `repair` would then publish them"
-            );
-        }
     } else if count == 0 {
         outln!("{none}");
     } else {

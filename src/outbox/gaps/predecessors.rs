@@ -93,6 +93,8 @@ pub(super) fn is_kept(table: &StoredTable) -> String {
         | Standing::DeadLetter
         | Standing::Bypassed
         | Standing::Disputed => true,
-        Standing::Polled | Standing::Unproven | Standing::Acknowledged => false,
+        Standing::Released | Standing::Polled | Standing::Unproven | Standing::Acknowledged => {
+            false
+        }
     })
 }

@@ -20,6 +20,7 @@ use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{CouldNot, Query, SqlSession};
 use crate::state::context::Context;
+use crate::state::rows::standing::Standing;
 use crate::state::undelivered::not_streamed;
 
 pub(crate) struct BackfillPlan {
@@ -163,6 +164,11 @@ async fn select(
                     Some(entries) => format!("{selection} AND EXISTS (SELECT {})", entries.of_row),
                     None => "false".into(),
                 };
+            }
+            // A released row can have the id and the key of an event that `--not-streamed` or `repair` selects.
+            if args.not_streamed || !args.selection.id_keys.is_empty() {
+                let is_owed = standings.any("true", |standing| standing != Standing::Released);
+                selection += &format!(" AND {is_owed}");
             }
             let has_key = format!("{key} IS {}NULL", if keyless { "" } else { "NOT " });
             let is_due = standings.any("true", |standing| omission_with(args, standing).is_none());

@@ -25,7 +25,7 @@ use crate::postgres::xid::{FullXid, is_older};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::chronology::Chronology;
 use crate::state::dating;
-use crate::state::undelivered::not_streamed::Entries;
+use crate::state::undelivered::not_streamed::{Entries, released::ReleasedRows};
 use crate::state::undelivered::skips::is_table_removed;
 
 /// What is known about the delivery of a stored row. If several apply, the first one counts.
@@ -41,6 +41,8 @@ pub(crate) enum Standing {
     /// It was written before the slot or in an accepted gap.
     NotStreamed,
     DeadLetter,
+    /// It was never streamed, and an operator has decided that it need not be published.
+    Released,
     /// It is not marked as stream-owned although the pollers have stopped, so nothing delivers it.
     Bypassed,
     /// A poller has delivered it.
@@ -74,13 +76,15 @@ pub(crate) struct Standings {
     is_up_to_last_id: Option<String>,
     /// `None` if no row of the table is recorded as not streamed.
     pub not_streamed: Option<Entries>,
+    /// `None` if no row of the table can be released.
+    pub released: Option<ReleasedRows>,
     /// The skipped and quarantined events, by id.
     withheld: BTreeMap<String, Vec<Withheld>>,
     /// Those of them that have no complete dead letter.
     unpublished: Vec<strays::NamedEvent>,
     /// The transaction of the newest row that a stray entry might have named.
     newest_in_doubt: Option<FullXid>,
-    /// Whether to ignore the skips whose rows an operator has released for pruning.
+    /// Whether the rows that an operator has released have the standing that they would have without their entry.
     omits_released: bool,
 }
 
@@ -133,16 +137,22 @@ impl Standings {
         standings.with_all_facts(client, slots, table).await
     }
 
-    /// Works like [`Self::read`], but a skip that an operator has released no longer keeps its row.
+    /// Works like [`Self::read`], but ignores the entries that an operator has released. So they neither keep
+    /// their rows, nor hide another slot's reason to keep them.
     pub(crate) async fn read_for_pruning(
         client: &impl Query,
         slots: &[&str],
         table: &TableConfig,
         oid: u32,
     ) -> Result<Self> {
-        let mut standings = Self::without_state(client, table, oid).await?;
-        standings.omits_released = true;
+        let standings = Self::without_state(client, table, oid).await?.for_pruning();
         standings.with_all_facts(client, slots, table).await
+    }
+
+    /// Makes [`Self::read_state`] ignore the released entries, as [`Self::read_for_pruning`] does.
+    pub(crate) fn for_pruning(mut self) -> Self {
+        self.omits_released = true;
+        self
     }
 
     async fn with_all_facts(
@@ -172,7 +182,7 @@ impl Standings {
         table: &TableConfig,
     ) -> Result<()> {
         self.read_withheld(client, slots, table).await?;
-        self.not_streamed = Entries::read(client, slots, &self.event).await?;
+        self.read_never_streamed(client, slots).await?;
         self.is_up_to_last_id =
             polled::condition(client, slots[0], table, self.event.table).await?;
         self.owner_column = OwnerColumn::of(client, self.event.table).await?;
@@ -180,6 +190,18 @@ impl Standings {
             let phase = Ownership::read(client, slots[0]).await?.map(|o| o.phase);
             self.have_pollers_stopped = phase == Some(OwnershipPhase::Streaming);
         }
+        Ok(())
+    }
+
+    /// Finds out whether the table has never streamed rows. A release moves their entries, and pruning deletes
+    /// them, so a snapshot that is older than [`Self::read_state`] must repeat this.
+    pub(crate) async fn read_never_streamed(
+        &mut self,
+        client: &impl Query,
+        slots: &[&str],
+    ) -> Result<()> {
+        self.not_streamed = Entries::read(client, slots, &self.event).await?;
+        self.released = ReleasedRows::read(client, slots, &self.event, None).await?;
         Ok(())
     }
 
@@ -344,6 +366,10 @@ impl Standings {
         if let Some(entries) = &self.not_streamed {
             let standing = covering(Standing::NotStreamed.sql().to_string(), entries.existed());
             parts.push(format!("(SELECT {standing} {})", entries.of_row));
+        }
+        if let Some(released) = self.released.as_ref().filter(|_| !self.omits_released) {
+            let (is_released, standing) = (released.covers(), Standing::Released.sql());
+            parts.push(format!("CASE WHEN {is_released} THEN {standing} END"));
         }
         if let Some(of_row) = self.withheld_of_row() {
             let standing = covering("w.standing".into(), is_older("r", "w.xid + 1"));

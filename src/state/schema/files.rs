@@ -19,7 +19,7 @@ pub(crate) fn creation_sql() -> String {
 }
 
 /// Returns the statement that upgrades the schema from an earlier version.
-pub(crate) fn upgrade_sql(from: i32) -> String {
+pub fn upgrade_sql(from: i32) -> String {
     let (first, creation) = FILES[0];
     let conversion = (from < first).then(|| CONVERSION.replace("\\ir 005.sql", creation));
     let later = FILES[1..].iter().filter(|(version, _)| *version > from);

@@ -18,6 +18,7 @@ use crate::state::audit::{self, AdoptSlotDetail, with_keys};
 use crate::state::dating::DATE_ANEW;
 use crate::state::rows::verification;
 use crate::state::undelivered::lost_topics::{self, TopicNotes};
+use crate::state::undelivered::not_streamed::released;
 use crate::state::undelivered::{quarantine, skips, unverified};
 
 const CARRY: &str = "carry over what the copied replication slot still owes";
@@ -60,7 +61,7 @@ impl TableShare<'_> {
 }
 
 impl Split<'_> {
-    /// Carries over the quarantined, skipped and unverified events of a table.
+    /// Carries over the quarantined, skipped, released and unverified events of a table.
     pub(crate) async fn carry_events(
         &self,
         client: &impl Query,
@@ -87,6 +88,8 @@ impl Split<'_> {
         ));
         let name = share.table.name();
         client.write(CARRY, &sql, &[origin, copy, &name]).await?;
+
+        released::copy_to_slot(client, origin, copy, *oid).await?;
 
         let listed = share.select(
             "SELECT id, event_id, key FROM outbox_tailer.unverified WHERE slot = $1 AND table_oid = $3::oid",

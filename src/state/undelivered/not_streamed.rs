@@ -3,6 +3,7 @@
 //! operator accepted. Or a poller has passed them without leaving a record. Rows that `init` has published itself are not among them.
 
 pub(crate) mod published_rows;
+pub(crate) mod released;
 
 use std::fmt;
 
@@ -34,7 +35,7 @@ pub(crate) fn remedy() -> Step {
         .giving_up("puts them behind newer events and repeats any that the topic has")
 }
 
-/// Returns the step that removes a table's entries.
+/// Returns the step that releases a table's entries.
 pub(crate) fn release_step(table: &str) -> Step {
     let release = Command::tailer("unverified --release --verdict not_streamed")
         .option("--table", table)
@@ -197,6 +198,12 @@ fn values(event: &EventSql) -> [String; 3] {
     ]
 }
 
+/// Returns the condition that entry `n` belongs to one of the slots.
+fn of_slots(slots: &[&str]) -> String {
+    let names = Vec::from_iter(slots.iter().map(|slot| escape_literal(slot)));
+    format!("n.slot IN ({})", names.join(", "))
+}
+
 /// Returns the select list of the entry for row `r`, as [`record`] takes it.
 pub(crate) fn entry(event: &EventSql) -> String {
     let [id, key, content] = values(event);
@@ -205,13 +212,16 @@ pub(crate) fn entry(event: &EventSql) -> String {
 }
 
 /// Records events as not streamed, and returns how many entries were new. `events` is a query whose
-/// columns include those of [`entry`].
+/// columns include those of [`entry`]. A released event stays released.
 pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> Result<u64> {
     let columns = "table_oid, event_id, event_key, content";
     // Inserting in index order is four times as fast.
     let sql = format!(
         "INSERT INTO outbox_tailer.not_streamed (slot, {columns})
-         SELECT $1::text, {columns} FROM ({events}) events ORDER BY {columns} ON CONFLICT DO NOTHING"
+         SELECT $1::text, {columns} FROM ({events}) events
+         WHERE NOT EXISTS (SELECT FROM outbox_tailer.released_row n WHERE n.slot = $1 AND n.table_oid = events.table_oid
+                             AND n.event_id = events.event_id AND n.event_key = events.event_key AND n.content = events.content)
+         ORDER BY {columns} ON CONFLICT DO NOTHING"
     );
     client
         .run(
@@ -243,8 +253,7 @@ impl Entries {
         slots: &[&str],
         event: &EventSql,
     ) -> Result<Option<Self>> {
-        let names = Vec::from_iter(slots.iter().map(|slot| escape_literal(slot))).join(", ");
-        let of_table = format!("n.slot IN ({names}) AND n.table_oid = {}::oid", event.table);
+        let of_table = format!("{} AND n.table_oid = {}::oid", of_slots(slots), event.table);
         let all = format!("FROM outbox_tailer.not_streamed n WHERE {of_table}");
         let sql = format!("SELECT EXISTS (SELECT {all})");
         if !client.one::<bool>(READ, &sql, &[]).await? {
@@ -344,8 +353,9 @@ impl Entries {
     }
 }
 
-/// Deletes all events of these outbox tables from `outbox_tailer.not_streamed`.
+/// Deletes all entries of these outbox tables, and returns the number of those that were not released.
 pub(crate) async fn delete_tables(client: &impl Query, slot: &str, tables: &[u32]) -> Result<u64> {
-    let sql = "DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2)";
+    let sql = "WITH released AS (DELETE FROM outbox_tailer.released_row WHERE slot = $1 AND table_oid = ANY ($2))
+               DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2)";
     client.run(UPDATE, sql, &[&slot, &tables]).await
 }

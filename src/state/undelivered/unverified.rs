@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
-use super::not_streamed::{Entries, KEY_CHARACTERS};
+use super::not_streamed::{Entries, KEY_CHARACTERS, released};
 use crate::config::TableConfig;
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
@@ -341,7 +341,8 @@ impl UnverifiedFilter<'_> {
     /// Works like [`Self::select`] for the rows that were never streamed. Their keys are cut, and are empty if any
     /// key matches.
     ///
-    /// `release` also deletes their entries in this table, which would have a pass find them missing.
+    /// `release` moves their entries to [`released`]. It also deletes those in this table, which would keep their rows.
+    /// A copy covers fewer rows once it is released, so the next pass compares its rows again instead.
     pub(crate) async fn select_not_streamed(
         &self,
         client: &impl Query,
@@ -350,16 +351,20 @@ impl UnverifiedFilter<'_> {
         release: bool,
     ) -> Result<(u64, Vec<UnverifiedEvent>)> {
         let columns = "table_oid, event_id, substr(event_key, strpos(event_key, '=') + 1) AS key";
-        let rows = "FROM outbox_tailer.not_streamed
+        let rows = "FROM outbox_tailer.not_streamed n
                     WHERE slot = $1 AND coalesce(table_oid = $2::oid, true) AND (cardinality($3::text[]) = 0 OR event_id = ANY ($3))";
         let selected = match release {
             false => format!("selected AS NOT MATERIALIZED (SELECT {columns} {rows})"),
             true => format!(
-                "selected AS (DELETE {rows} RETURNING {columns}),
+                "deleted AS (DELETE {rows} RETURNING {}),
+                 released AS ({}),
+                 selected AS (SELECT {columns}, dated_exactly FROM deleted),
                  unlisted AS (
                    DELETE FROM outbox_tailer.unverified u USING selected s
-                   WHERE u.slot = $1 AND u.table_oid = s.table_oid AND u.id_hash = hashtextextended(s.event_id, 0)
-                     AND u.verdict = 'accounted_for' AND u.reason = 'not_streamed' AND s.key IN ('', left(u.key, {KEY_CHARACTERS})))"
+                   WHERE s.dated_exactly AND u.slot = $1 AND u.table_oid = s.table_oid AND u.id_hash = hashtextextended(s.event_id, 0)
+                     AND u.verdict = 'accounted_for' AND u.reason = 'not_streamed' AND s.key IN ('', left(u.key, {KEY_CHARACTERS})))",
+                released::returning_sql(),
+                released::insert_sql("deleted")
             ),
         };
         let sql = format!(

@@ -23,16 +23,18 @@ pub struct Release {
 }
 
 impl Release {
-    fn file(&self, name: &str) -> PathBuf {
+    pub fn file(&self, name: &str) -> PathBuf {
         let mut paths = self.folders.iter().map(|folder| file(folder, name));
         paths.find(|path| path.exists()).expect(name)
     }
 }
 
-pub const NEWEST: Release = Release {
-    folders: &["c81debb7", "81b2427"],
+/// The last release with version 5 of the schema.
+pub const VERSION_5: Release = Release {
+    folders: &["4e5ef079", "81b2427"],
     kafka: "",
 };
+pub const NEWEST: Release = VERSION_5;
 
 #[apply(test)]
 fn the_state_of_81b2427_opens_whole() {
@@ -76,6 +78,14 @@ fn the_state_of_1b62d7af_opens_whole() {
 
 #[apply(test)]
 fn the_state_of_c81debb7_opens_whole() {
+    check(&Release {
+        folders: &["c81debb7", "81b2427"],
+        kafka: "",
+    });
+}
+
+#[apply(test)]
+fn the_state_of_4e5ef079_opens_whole() {
     check(&NEWEST);
 }
 

@@ -1,5 +1,7 @@
 //! Rows that are not streamed and payloads that are not expanded are counted, logged and shown.
 
+mod released;
+
 use outbox_tailer::core::fork::is_random_id;
 use serde_json::Value;
 

@@ -172,6 +172,28 @@ fn the_new_slots_keep_the_sender_of_the_old_one() {
 
 #[apply(test)]
 #[unless(no_row_filters)]
+fn released_rows_stay_released_in_the_new_slots() {
+    let mut env = calm();
+    env.use_separate_publication();
+    env.exempt(EVENTS, "events are left out");
+    env.exempt(POSITIONS, "the slot is replaced");
+    insert(&mut env);
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    let release = "unverified --release --verdict not_streamed --reason test";
+    env.run_ok(&Vec::from_iter(release.split(' ')));
+    let alone = env.start_streaming();
+    // A slot is recognized as the origin by the topics to which it has published.
+    env.insert(1, 1);
+    env.topic.wait_for_count(1);
+    let released = split(&mut env, alone).map(|share| {
+        let report = share.run(&["verify", "--json"]).json();
+        report["reasons"]["accounted_for"]["released"].as_u64()
+    });
+    assert_eq!(released.into_iter().sum::<Option<u64>>(), Some(40));
+}
+
+#[apply(test)]
+#[unless(no_row_filters)]
 fn the_new_slots_take_over_what_the_old_one_owes() {
     let mut env = calm();
     env.use_separate_publication();

@@ -389,7 +389,6 @@ fn not_streamed_rows_roll_a_compacted_key_back_only_on_request() {
 #[apply(test)]
 fn repair_rolls_a_compacted_key_back_only_on_request_and_warns_once() {
     let (mut env, mut worker) = compacted_after_init_from_now();
-    // Once the rows are released as advised, they are missing until `prune` deletes them.
     let refused = env.assert_usage_error(&["backfill", "--not-streamed"], &["to release"]);
     let release = "unverified --release --verdict not_streamed --table public.outbox_event";
     assert!(refused.line().contains(release), "{refused:#?}");
@@ -399,6 +398,8 @@ fn repair_rolls_a_compacted_key_back_only_on_request_and_warns_once() {
     // A list that is too long to count is estimated from the audit records.
     let counted = "SELECT sum((detail->>'rows_not_streamed')::int) FROM outbox_tailer.audit";
     assert_eq!(env.value::<i64>(counted), 0);
+    // Without their entries, the rows are missing, as after a release by an earlier program.
+    env.sql("DELETE FROM outbox_tailer.released_row");
     let says = ["is compacted", "unverified --release", "--allow-rollback"];
     let refused = env.run_retrying_timeouts(&["repair"]);
     assert!(

@@ -305,7 +305,7 @@ fn recover_as_the_workers_role_publishes_nothing() {
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     let role = env.log_in_as_tailer();
     env.sql(&format!(
-        "GRANT SELECT ON outbox_event, outbox_tailer.not_streamed TO {role}"
+        "GRANT SELECT ON outbox_event, outbox_tailer.not_streamed, outbox_tailer.released_row TO {role}"
     ));
     env.assert_usage_error(&["recover"], &["lacks these privileges"]);
     assert_eq!(env.topic.count(), 0);

@@ -29,7 +29,7 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     let publication = env.publication.clone();
     let created = env.run_ok(&["init", "--wait", "100"]);
     let lines = [
-        "created schema outbox_tailer, version 5".to_owned(),
+        "created schema outbox_tailer, version 6".to_owned(),
         format!("created publication {publication} for \"public\".\"outbox_event\""),
         format!("created replication slot {slot}, position "),
     ];

@@ -19,7 +19,7 @@ pub fn program(commit: &str) -> Result<OsString, String> {
 
 /// Builds the releases that tests run, and returns why that is impossible. They share most of a build.
 pub fn missing() -> Option<String> {
-    ["a8700472", "1b62d7af", "3c08a5d7"]
+    ["a8700472", "1b62d7af", "3c08a5d7", "4e5ef079"]
         .into_iter()
         .find_map(|commit| program(commit).err())
 }

@@ -2,14 +2,14 @@
 
 use super::test_env::TestEnv;
 
+/// The statements that lead back to version 5.
+pub const DOWNGRADE_TO_5: &str = include_str!("schema_5.sql");
 /// The statements that lead back to version 4.
-pub const DOWNGRADE: &str = include_str!("schema_4.sql");
+pub const DOWNGRADE: &str = concat!(include_str!("schema_5.sql"), include_str!("schema_4.sql"));
 
 /// Converts the schema as `init` does, without that command's checks and other steps.
 pub fn convert(env: &mut TestEnv) {
-    let upgrade = include_str!("../../../migrations/worker/upgrade-to-5.sql");
-    let schema = include_str!("../../../migrations/worker/schema.sql");
-    env.sql(&upgrade.replace("\\ir schema.sql", schema));
+    env.sql(&outbox_tailer::internal::upgrade_sql(4));
 }
 
 /// Runs statements in schema version 4, and converts that again.

@@ -1,4 +1,4 @@
--- Takes the schema back to version 4, and keeps the xmin of each row. Audit records and watermarks then name no
+-- Takes the schema from version 5 to 4, and keeps the xmin of each row. Audit records and watermarks then name no
 -- writer, like those of the first releases. Of the other tables, only what the tests need is kept.
 
 ALTER TABLE outbox_tailer.position RENAME last_commit_at TO committed_at;

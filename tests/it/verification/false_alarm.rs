@@ -7,6 +7,7 @@ use crate::support::pruning::{
     EAGER, calm, prune, prune_leaving_unproven, stored, watermark_passed,
 };
 use crate::support::recovery::drop_slot;
+use crate::support::schema_4;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::delete_records;
@@ -55,6 +56,77 @@ fn a_new_header_excuses_only_the_headers_of_older_records() {
     prune_leaving_unproven(&env, &[]);
     assert_eq!(Vec::from_iter(stored(&mut env)), [&*changed]);
     assert_eq!(unverified_ids(&env), [changed]);
+}
+
+#[apply(test)]
+fn other_decimals_or_another_time_precision_list_no_event() {
+    let mut env = numbered("");
+    env.sql("ALTER TABLE outbox_event ADD amount numeric(10, 2) DEFAULT 19.90, ADD day date DEFAULT current_date");
+    let formats = "payload_format = 'json'\nenvelope = [{ name = 'amount', column = 'amount' }]
+                   header_format = 'connect'\nheaders = [{ name = 'day', column = 'day' }]";
+    let mut settings = formats.to_owned();
+    configure_outbox(&mut env, &settings);
+    env.init();
+    deliver(&mut env, 1);
+    for (key, setting) in [
+        (2, "decimals = 'string'"),
+        (3, "time_precision = 'isostring'"),
+    ] {
+        settings += &format!("\n{setting}");
+        configure_outbox(&mut env, &settings);
+        deliver(&mut env, key);
+    }
+    // The first events have another value, and the next ones only other headers.
+    assert_eq!(kept(&env), json!({ "incomparable": 3 }));
+    assert!(unverified_ids(&env).is_empty());
+}
+
+#[apply(test)]
+fn an_upgrade_dates_no_change_of_the_records_and_keeps_the_dates_of_earlier_ones() {
+    let mut env = numbered("");
+    env.init();
+    deliver(&mut env, 1);
+    configure_outbox(&mut env, "headers = [{ name = 'n', column = 'number' }]");
+    deliver(&mut env, 2);
+    let stored_mapping =
+        "SELECT m::text FROM outbox_tailer.mapping m WHERE headers_before IS NOT NULL";
+    let before: String = env.value(stored_mapping);
+    env.sql(schema_4::DOWNGRADE_TO_5);
+    env.run_ok(&["init"]);
+    // A command needs no new worker.
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
+    deliver(&mut env, 3);
+    assert_eq!(env.value::<String>(stored_mapping), before);
+}
+
+#[apply(test)]
+fn passes_follow_a_migration_to_another_listed_id_column() {
+    let add = "ALTER TABLE outbox_event ADD uuid uuid DEFAULT gen_random_uuid()";
+    let drop = "ALTER TABLE outbox_event DROP number";
+    for (ids, migration, new_id) in [
+        ("['uuid', 'number']", add, "'uuid'"),
+        ("['number', 'event_id']", drop, "'event_id'"),
+    ] {
+        let mut env = numbered(&format!("id = {ids}"));
+        env.init();
+        let mut worker = env.start_and_deliver(3);
+        env.sql(migration);
+        env.insert(2, 2);
+        watermark_passed(&mut env);
+
+        configure_outbox(&mut env, &format!("id = {new_id}"));
+        let other = env.run_retrying_timeouts(&["prune", "--retention", "0s"]);
+        let problem = "the worker has other settings";
+        assert!(other.stderr.contains(problem), "{other:#?}");
+        assert_eq!(stored(&mut env).len(), 5);
+
+        configure_outbox(&mut env, &format!("id = {ids}"));
+        assert_eq!(kept(&env), json!({ "incomparable": 3 }), "{ids}");
+        assert!(unverified_ids(&env).is_empty());
+        assert_eq!(worker.stream_starts().len(), 1);
+        worker.stop();
+    }
 }
 
 #[apply(test)]
