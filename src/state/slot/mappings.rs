@@ -248,6 +248,27 @@ impl Mappings {
         Ok(())
     }
 
+    /// Stores each id column that a migration has put in the place of the stored one. Until then, the date of that
+    /// change moves with every ALTER of the two columns, and excuses more rows.
+    pub(crate) async fn store_id_columns(&self, client: &impl Query, slot: &str) -> Result<()> {
+        // A worker with other settings can have taken the slot meanwhile.
+        let sql = "UPDATE outbox_tailer.mapping m
+                   SET (id_table, id_column, id_is_member, id_attnum, id_kind, id_before)
+                     = (present.id_table, present.id_column, present.id_is_member, present.id_attnum, present.id_kind, $3)
+                   FROM jsonb_populate_record(NULL::outbox_tailer.mapping, $1) stored, jsonb_populate_record(NULL::outbox_tailer.mapping, $2) present
+                   WHERE m.slot = stored.slot AND m.table_name = stored.table_name AND m IS NOT DISTINCT FROM stored";
+        for (table, (present, changes)) in &self.tables {
+            if let (Some(stored), Change::Before(before)) = (self.stored.get(table), changes.id)
+                && present.id.settings.replaces(&stored.id.settings)
+            {
+                let [old, new] = [stored, present].map(|mapping| mapping.to_row(slot, table));
+                let what = "record the new id column";
+                client.write(what, sql, &[&old, &new, &before.0]).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Stores the settings of a worker that has taken the slot. Earlier workers have published only rows
     /// below transaction `published_before`.
     pub(crate) async fn store(

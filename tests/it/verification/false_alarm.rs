@@ -101,7 +101,7 @@ fn an_upgrade_dates_no_change_of_the_records_and_keeps_the_dates_of_earlier_ones
 }
 
 #[apply(test)]
-fn passes_follow_a_migration_to_another_listed_id_column() {
+fn only_a_pass_with_the_workers_list_of_id_columns_follows_a_migration() {
     let add = "ALTER TABLE outbox_event ADD uuid uuid DEFAULT gen_random_uuid()";
     let drop = "ALTER TABLE outbox_event DROP number";
     for (ids, migration, new_id) in [
@@ -127,6 +127,32 @@ fn passes_follow_a_migration_to_another_listed_id_column() {
         assert_eq!(worker.stream_starts().len(), 1);
         worker.stop();
     }
+}
+
+#[apply(test)]
+fn the_worker_keeps_pruning_through_the_recipe_for_a_new_primary_key() {
+    let mut env = numbered("id = ['uuid', 'number']");
+    let pruning = format!("{EAGER}\n[verify]\ninterval = '1s'\n[prune]\nretention = '1s'");
+    env.configure(set().worker(pruning));
+    env.init();
+    let mut worker = env.start_streaming();
+    let mut dates = Vec::new();
+    for migration in [
+        "ADD uuid uuid DEFAULT gen_random_uuid()",
+        "DROP number, ALTER uuid SET NOT NULL",
+    ] {
+        env.sql(&format!("ALTER TABLE outbox_event {migration}"));
+        env.insert(dates.len() as i64, 2);
+        eventually("the worker has pruned the new events", || {
+            watermark_passed(&mut env);
+            stored(&mut env).is_empty().then_some(())
+        });
+        let date = "SELECT id_before FROM outbox_tailer.mapping WHERE id_column = 'uuid'";
+        dates.push(env.value::<i64>(date));
+    }
+    assert_eq!(dates[0], dates[1]);
+    assert_eq!((env.topic.count(), worker.stream_starts().len()), (4, 1));
+    worker.stop();
 }
 
 #[apply(test)]
