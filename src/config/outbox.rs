@@ -400,6 +400,7 @@ impl OutboxKeys {
             (Some(PoisonPolicy::Stop) | None, None) => OnPoison::Stop,
         };
         outbox.prefix = self.prefix;
+        outbox.decimals = self.decimals;
         outbox.envelope_schema = self.envelope_schema;
         outbox.tombstones = self.empty_payload == Some(EmptyPayload::Tombstone);
         outbox.omits_null_headers = self.null_headers == Some(NullValues::Omit);
@@ -423,7 +424,6 @@ impl OutboxKeys {
         Ok(TableConfig {
             outbox,
             order,
-            decimals: self.decimals,
             time_precision: self.time_precision,
             has_other_rows: self.other_rows,
             pattern: None,

@@ -6,7 +6,7 @@ use postgres_protocol::escape::escape_identifier;
 
 use super::lines::OutboxSection;
 use super::validation::{check_identifier, usage_error};
-use crate::core::convert::{Decimals, Precision};
+use crate::core::convert::Precision;
 use crate::core::outbox_config::Outbox;
 use crate::core::outbox_event::{BindError, ColumnName};
 use crate::core::{Diagnostic, RelayError};
@@ -23,7 +23,6 @@ pub struct TableConfig {
     pub outbox: Outbox,
     /// The column that orders the stored events of a key. With `None`, the primary key orders them.
     pub order: Option<ColumnName>,
-    pub decimals: Decimals,
     /// The `time_precision` as it is configured, even if no format uses it.
     pub(crate) time_precision: Precision,
     /// Whether the publication's row filter is meant to leave out rows that no worker publishes.

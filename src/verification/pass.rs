@@ -61,6 +61,7 @@ use crate::state::rows::verification::{
     self, FinishedPass, VerificationCursor, VerificationRow, VerifiedTable,
 };
 use crate::state::rows::watermark::{self, Watermark};
+use crate::state::slot::mappings::Mappings;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::lost_topics;
 pub(crate) use backlog::STEP_ROWS;
@@ -249,6 +250,8 @@ async fn compare_new_rows(
     let committed_before = wait_for_stream(client, slot, start.xmax).await?;
     // A record that is lost before this is missing below, and the next pass notices a later loss.
     lost_topics::check_last_records(client, config, slot).await?;
+    let mappings = Mappings::read(client, config, &row).await?;
+    mappings.store_id_columns(client, slot).await?;
     // A partition that is not among these is created by a transaction of a later pass.
     let tables = read_tables(config, client, &row, &previous).await?;
 

@@ -103,11 +103,7 @@ struct Mapping {
 
 impl Mapping {
     fn of(table: &TableConfig, id: IdColumn, row: &PositionRow) -> Self {
-        let outbox = crate::core::Outbox {
-            decimals: table.decimals,
-            ..table.outbox.clone()
-        };
-        let settings = RecordSettings::of(&outbox);
+        let settings = RecordSettings::of(table);
         let hash = |description: &str| Some(stored_hash(description));
         Mapping {
             system_identifier: row.system_identifier.clone(),

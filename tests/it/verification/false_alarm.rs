@@ -110,7 +110,9 @@ fn only_a_pass_with_the_workers_list_of_id_columns_follows_a_migration() {
     ] {
         let mut env = numbered(&format!("id = {ids}"));
         env.init();
-        let mut worker = env.start_and_deliver(3);
+        let mut worker = env.start_streaming();
+        env.insert(1, 3);
+        watermark_passed(&mut env);
         env.sql(migration);
         env.insert(2, 2);
         watermark_passed(&mut env);
