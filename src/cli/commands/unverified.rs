@@ -148,7 +148,7 @@ impl Found {
         }
         if is_wanted("not_streamed") {
             let (count, events) = filter
-                .select_not_streamed(client, slot, limit, release)
+                .select_not_streamed(client, slot, has_passes, limit, release)
                 .await?;
             found.not_streamed = count;
             found.events.extend(events);

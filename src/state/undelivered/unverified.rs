@@ -341,32 +341,39 @@ impl UnverifiedFilter<'_> {
     /// Works like [`Self::select`] for the rows that were never streamed. Their keys are cut, and are empty if any
     /// key matches.
     ///
-    /// `release` moves their entries to [`released`]. It also deletes those in this table, which would keep their rows.
-    /// A copy covers fewer rows once it is released, so the next pass compares its rows again instead.
+    /// `release` moves their entries to [`released`]. If the slot `has_passes`, it also deletes those in this table,
+    /// which would keep their rows. A copy covers fewer rows once it is released, so the next pass compares its rows
+    /// again instead.
     pub(crate) async fn select_not_streamed(
         &self,
         client: &impl Query,
         slot: &str,
+        has_passes: bool,
         limit: u32,
         release: bool,
     ) -> Result<(u64, Vec<UnverifiedEvent>)> {
         let columns = "table_oid, event_id, substr(event_key, strpos(event_key, '=') + 1) AS key";
         let rows = "FROM outbox_tailer.not_streamed n
                     WHERE slot = $1 AND coalesce(table_oid = $2::oid, true) AND (cardinality($3::text[]) = 0 OR event_id = ANY ($3))";
-        let selected = match release {
+        let mut selected = match release {
             false => format!("selected AS NOT MATERIALIZED (SELECT {columns} {rows})"),
             true => format!(
                 "deleted AS (DELETE {rows} RETURNING {}),
                  released AS ({}),
-                 selected AS (SELECT {columns}, dated_exactly FROM deleted),
-                 unlisted AS (
-                   DELETE FROM outbox_tailer.unverified u USING selected s
-                   WHERE s.dated_exactly AND u.slot = $1 AND u.table_oid = s.table_oid AND u.id_hash = hashtextextended(s.event_id, 0)
-                     AND u.verdict = 'accounted_for' AND u.reason = 'not_streamed' AND s.key IN ('', left(u.key, {KEY_CHARACTERS})))",
+                 selected AS (SELECT {columns}, dated_exactly FROM deleted)",
                 released::returning_sql(),
                 released::insert_sql("deleted")
             ),
         };
+        // Without passes, the role needs no privileges on this table.
+        if release && has_passes {
+            selected += &format!(
+                ", unlisted AS (
+                   DELETE FROM outbox_tailer.unverified u USING selected s
+                   WHERE s.dated_exactly AND u.slot = $1 AND u.table_oid = s.table_oid AND u.id_hash = hashtextextended(s.event_id, 0)
+                     AND u.verdict = 'accounted_for' AND u.reason = 'not_streamed' AND s.key IN ('', left(u.key, {KEY_CHARACTERS})))"
+            );
+        }
         let sql = format!(
             r#"WITH {selected}
                SELECT (SELECT count(*) FROM selected), table_oid::oid, table_oid::text AS "table", event_id AS id, key,

@@ -29,9 +29,9 @@ impl Release {
     }
 }
 
-/// The last release with version 5 of the schema.
+/// Version 5 of the schema, which 4e5ef079 was the last to store.
 pub const VERSION_5: Release = Release {
-    folders: &["4e5ef079", "81b2427"],
+    folders: &["c81debb7", "81b2427"],
     kafka: "",
 };
 pub const NEWEST: Release = VERSION_5;
@@ -78,14 +78,6 @@ fn the_state_of_1b62d7af_opens_whole() {
 
 #[apply(test)]
 fn the_state_of_c81debb7_opens_whole() {
-    check(&Release {
-        folders: &["c81debb7", "81b2427"],
-        kafka: "",
-    });
-}
-
-#[apply(test)]
-fn the_state_of_4e5ef079_opens_whole() {
     check(&NEWEST);
 }
 

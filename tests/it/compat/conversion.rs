@@ -122,7 +122,7 @@ fn kept_by_pruning(env: &mut TestEnv, has_slot: bool) -> Vec<i64> {
 /// Writes the state with each release, applies `change`, and compares the conclusions. After the upgrade,
 /// pruning must keep exactly the rows whose events Kafka lacks.
 fn compare(server: impl Fn() -> Arc<Postgres>, change: impl Fn(&mut TestEnv), kept: &[i64]) {
-    for release in ["1b62d7af", "3c08a5d7"] {
+    for release in ["1b62d7af", "3c08a5d7", "4e5ef079"] {
         let (mut env, has_slot, before) = with_program(released::program(release).unwrap(), || {
             let mut env = write_state(server());
             change(&mut env);

@@ -1,4 +1,4 @@
-//! What the numbered migrations must leave as it is, in the state that 4e5ef079 has stored in version 5.
+//! What the numbered migrations must leave as it is, in a state of schema version 5.
 
 use std::collections::BTreeMap;
 

@@ -226,8 +226,8 @@ fn an_entry_ends_with_its_row_or_partition_and_not_before() {
     env.run_ok(RELEASE);
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
-    let report = prune(&env, &["--json"]).json();
-    assert_eq!(report["partitions"], json!(["past"]), "{report:#}");
+    prune(&env, &[]);
+    assert!(env.value::<bool>("SELECT to_regclass('past') IS NULL"));
     let kept = Vec::from_iter(stored(&mut env));
     assert_eq!(kept.len(), 1);
     assert_eq!(released_ids(&mut env), kept);
