@@ -175,7 +175,7 @@ COMMENT ON COLUMN outbox_tailer.mapping.headers_hash IS 'A hash of the settings 
 COMMENT ON COLUMN outbox_tailer.mapping.headers_before IS 'Rows of older transactions can have been published with other settings of the headers.';
 COMMENT ON COLUMN outbox_tailer.mapping.dead_letter_topic_before IS 'Rows of older transactions can have their dead letters in another topic.';
 
-COMMENT ON COLUMN outbox_tailer.row_ages.epoch IS 'The row counts only while the position has this epoch.';
+COMMENT ON COLUMN outbox_tailer.row_ages.epoch IS 'Once the position has another epoch, only updaters still counts.';
 COMMENT ON COLUMN outbox_tailer.row_ages.since_xid IS 'The transaction from which on workers have seen every published UPDATE.';
 COMMENT ON COLUMN outbox_tailer.row_ages.updaters IS 'The transactions that can have updated older rows.';
 COMMENT ON COLUMN outbox_tailer.row_ages.session_xids IS 'For each of the last sessions, the first transaction that no earlier one had published.';
