@@ -181,7 +181,7 @@ fn without_verification_a_new_partition_with_rows_is_logged() {
     let mut worker = env.start_streaming();
     env.sql(EMPTY_PARTITION);
     attach_with_row(&mut env);
-    let line = worker.wait_for_log("new partition filled has rows");
+    let line = worker.wait_for_log("new partition public.filled has rows");
     let names_verify = line.to_string().contains("`outbox-tailer verify`");
     assert!(line["level"] == "INFO" && names_verify, "{line:#}");
     assert_eq!(worker.logged("has rows").len(), 1);
