@@ -424,16 +424,19 @@ fn check_footprint(setup: Setup) {
 }
 
 #[apply(test)]
+#[before_release]
 fn implicit_verification_stays_within_its_limits() {
     check_footprint(Setup::Implicit);
 }
 
 #[apply(test)]
+#[before_release]
 fn explicit_verification_stays_within_its_limits() {
     check_footprint(Setup::Explicit);
 }
 
 #[apply(test)]
+#[before_release]
 fn a_scheduled_prune_stays_within_its_limits() {
     check_footprint(Setup::Scheduled);
 }

@@ -42,6 +42,7 @@ fn the_reference_poller_publishes_each_event_once_and_in_order() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_timed_out_test_is_retried_unless_an_event_was_lost() {
     for (loses, is_judged) in [(false, true), (true, true), (true, false)] {
         let mut env = TestEnv::new();

@@ -147,6 +147,7 @@ fn a_dry_run_reports_missing_events_and_changes_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_lost_slot_is_recovered_under_load() {
     let mut env = TestEnv::with_small_wal_limit();
     env.exempt(
@@ -258,6 +259,7 @@ fn events_committed_while_the_new_slot_waits_are_published() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_slot_advanced_by_hand_is_recovered() {
     let mut env = TestEnv::new();
     half_delivered(&mut env);
@@ -397,6 +399,7 @@ fn deleted_events_are_reported_by_key_and_revision() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     let limit = [("max.message.bytes", "100000")];
     let mut env = TestEnv::with(
@@ -532,6 +535,7 @@ fn rows_recorded_as_not_streamed_are_not_published() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_kill_while_publishing_duplicates_only_events_in_flight() {
     let mut env = TestEnv::new();
     half_delivered(&mut env);
@@ -570,6 +574,7 @@ fn a_kill_while_publishing_duplicates_only_events_in_flight() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
     let mut env = TestEnv::new();
     half_delivered(&mut env);
@@ -612,6 +617,7 @@ fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_killed_at_any_moment_can_be_run_again() {
     let seed = env_number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
@@ -687,6 +693,7 @@ fn a_partitioned_outbox_is_recovered() {
 }
 
 #[apply(test)]
+#[before_release]
 fn events_written_to_a_detached_partition_are_recovered() {
     let mut env = partitioned();
     env.exempt(

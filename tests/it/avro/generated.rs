@@ -484,6 +484,7 @@ fn read_back(first_seed: u64, count: u64) {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_readers)]
 fn java_and_python_read_what_was_written() {
     read_back(env_number("OUTBOX_SEED", 0), 12);

@@ -51,6 +51,7 @@ fn summary(messages: &[Message], header: &str) -> Vec<String> {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_stream_and_every_command_build_the_same_topic_key_and_header() {
     let mut env = environment(TABLE);
     let other = other_topic(&env);
@@ -244,6 +245,7 @@ fn init_records_an_edited_map_or_template_but_no_new_entry() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_column_whose_name_has_braces_is_no_template() {
     let mut env = environment(
         r#"CREATE TABLE events (id serial PRIMARY KEY, "{a}:{b}" integer DEFAULT 1, a text DEFAULT 'a', payload text)"#,

@@ -52,6 +52,7 @@ const ENCODINGS: [(&str, &str, &str, &str); 3] = [
 ];
 
 #[apply(test)]
+#[before_release]
 fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut env = env_with_encoding(encoding);
@@ -91,6 +92,7 @@ fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped
 }
 
 #[apply(test)]
+#[before_release]
 fn unconvertible_bytes_in_an_unpublished_column_are_harmless() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut env = env_with_encoding(encoding);

@@ -99,11 +99,13 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn throttling_quarantines_no_event_and_an_event_that_stays_rejected_can_be_skipped() {
     throttling_is_waited_out("dead_letter", "at_least_once");
 }
 
 #[apply(test)]
+#[before_release]
 fn throttling_parks_no_event_in_kafka_transactions() {
     throttling_is_waited_out("park_key", "exactly_once");
 }
@@ -217,6 +219,7 @@ fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_
 }
 
 #[apply(test)]
+#[before_release]
 fn events_whose_topics_collide_or_are_missing_can_be_skipped() {
     let (mut env, prefix) = routed("", "");
     let topic = Topic::create(&env.topic.brokers, &format!("{prefix}.a_b"), 1, &[]);

@@ -161,6 +161,7 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
 
 /// The first worker is presumed dead, and then resumes with events still buffered.
 #[apply(test)]
+#[before_release]
 fn a_replaced_worker_publishes_nothing_more() {
     let mut env = new_env();
     let mut first = env.start_and_deliver(10);
@@ -179,6 +180,7 @@ fn a_replaced_worker_publishes_nothing_more() {
 }
 
 #[apply(test)]
+#[before_release]
 fn delivery_can_be_switched_back_and_forth_under_load() {
     let mut env = new_env();
     let load = Load::start(&env, 2, Duration::from_millis(2));
@@ -289,6 +291,7 @@ fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
 
 /// A parked event was not published although later events were, so a restart must not skip it.
 #[apply(test)]
+#[before_release]
 fn a_parked_event_survives_a_kill_and_is_delivered_once() {
     let mut env = crate::support::unpublishable::small_limit("");
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();

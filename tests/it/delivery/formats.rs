@@ -425,6 +425,7 @@ fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same
 }
 
 #[apply(test)]
+#[before_release]
 fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     let mut site = FormatEnv::new(&["router", "quarkus", "keyless"]);
     for form in &site.forms {
@@ -516,6 +517,7 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
 
 /// Java's `toString()` of a `bytea` id contains only its length.
 #[apply(test)]
+#[before_release]
 fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "the records have no usable ids");

@@ -45,6 +45,7 @@ fn wait_for_idle_wal(env: &mut TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_row_filters)]
 fn a_changed_publication_is_refused_although_nothing_is_written() {
     let server = Arc::new(Postgres::start(&[]));
@@ -91,6 +92,7 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_new_partition_is_detected_although_nothing_is_written() {
     let tables = "CREATE TABLE outbox_event (event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id bigint NOT NULL,
         revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL, PRIMARY KEY (order_id, revision))
@@ -105,6 +107,7 @@ fn a_new_partition_is_detected_although_nothing_is_written() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_idle_database_stays_idle() {
     let (mut env, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
     env.insert(1, 10);

@@ -228,6 +228,7 @@ fn a_standby_worker_that_loses_the_race_for_the_slot_keeps_standing_by() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_standby_worker_takes_over_without_waiting_for_its_next_attempt() {
     let mut env = TestEnv::new();
     env.init();

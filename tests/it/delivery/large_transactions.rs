@@ -436,7 +436,9 @@ scenarios! {
     #[before_release]
     a_transaction_that_a_crash_ended_is_discarded => crash,
     ddl_takes_effect_only_with_its_transaction => ddl,
+    #[before_release]
     a_publication_change_halts_the_worker_only_if_it_commits => publication_changes,
+    #[before_release]
     too_many_rows_cause_a_fallback_without_duplicates => overflow,
     #[before_release]
     a_fallback_ends_after_a_rollback_and_covers_a_series => overflow_and_rollback,

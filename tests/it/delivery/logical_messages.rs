@@ -160,6 +160,7 @@ fn a_prefix_that_looks_like_a_pattern_is_a_configuration_error() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_prefix_is_not_added_while_every_role_may_emit() {
     const OPEN: &str = "messages_from_any_role";
     let mut env = new_env(&[PREFIX]);
@@ -323,6 +324,7 @@ fn run_until_halted(env: &mut TestEnv, published: &str) -> String {
 
 /// Each unpublishable event ends a worker at a known place in the one transaction.
 #[apply(test)]
+#[before_release]
 fn prefixes_change_in_the_middle_of_a_transaction_without_loss_or_duplicates() {
     let mut env = new_env(&[TABLE]);
     env.configure(set().kafka("delivery = 'exactly_once'"));

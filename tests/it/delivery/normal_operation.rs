@@ -109,6 +109,7 @@ fn a_unix_socket_works_for_both_sessions() {
 }
 
 #[apply(test)]
+#[before_release]
 fn kafka_is_reached_over_tls_with_a_password() {
     let folder = servers::folder("certificates");
     let script = "openssl req -x509 -newkey rsa:2048 -nodes -days 30 -subj /CN=ca -keyout ca.key -out ca.pem &&

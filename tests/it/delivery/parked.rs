@@ -238,6 +238,7 @@ fn exactly_once(mut env: TestEnv) -> (TestEnv, Worker) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
     kill_during_a_retry(small_limit(""));
 }
@@ -430,6 +431,7 @@ fn id_file(env: &TestEnv, content: impl AsRef<[u8]>) -> String {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_events_in_a_file_are_discarded_and_each_is_audited_once() {
     let mut env = text_outbox("on_poison = 'park_key'");
     let mut worker = env.start_streaming();

@@ -85,6 +85,7 @@ fn the_pollers_partitioner_is_named_and_keeps_every_key_in_place() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_change_must_be_accepted_and_earlier_records_are_still_found() {
     let mut env = after_poller("fnv1a");
     env.run_ok(&["init", "--accept-differences", "--wait", "100"]);

@@ -212,6 +212,7 @@ fn tenants_come_and_go_while_the_worker_runs() {
 }
 
 #[apply(test)]
+#[before_release]
 fn verify_is_incomplete_while_a_matching_table_is_not_streamed() {
     let mut tenants = Tenants::calm();
     tenants.create(1);

@@ -135,6 +135,7 @@ fn the_pool_grows_for_a_new_topic_and_moves_no_partition() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_failure_of_one_producer_replaces_all_and_loses_nothing() {
     let (mut env, proxy) = with_partitions(12, "", false);
     let before = Senders::watch(&proxy);
@@ -160,6 +161,7 @@ fn the_failure_of_one_producer_replaces_all_and_loses_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
 fn every_connection_that_has_carried_a_record_is_used_while_no_event_arrives() {
     let (mut env, proxy) = with_partitions(12, "", false);
     // By connection: whether its last request was a Produce request.
@@ -189,6 +191,7 @@ fn every_connection_that_has_carried_a_record_is_used_while_no_event_arrives() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_limit_on_connections_is_named_and_one_producer_continues_until_sighup() {
     let (mut env, proxy) = with_partitions(24, "", false);
     env.configure(set().observe(format!("listen = '127.0.0.1:{}'", free_port())));

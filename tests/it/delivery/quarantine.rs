@@ -103,12 +103,14 @@ fn a_parked_key_waits_and_is_delivered_in_order_once_it_can_be() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_event_that_only_the_broker_rejects_is_parked() {
     parks_and_delivers("\"compression.type\" = \"lz4\"");
 }
 
 /// The queue spans several batches, and a kill during the retry must not reorder it.
 #[apply(test)]
+#[before_release]
 fn a_long_queue_behind_a_parked_event_is_delivered_in_order() {
     let (mut env, mut worker) = start_worker("park_key", "");
     insert_large(&mut env);
@@ -245,6 +247,7 @@ fn duplicates_of_invalid_events(mut env: TestEnv) -> usize {
 }
 
 #[apply(test)]
+#[before_release]
 fn many_invalid_events_in_a_transaction_duplicate_a_valid_one_at_most_once() {
     let duplicates = duplicates_of_invalid_events(TestEnv::new());
     assert!(duplicates <= 190, "{duplicates} duplicates");
@@ -285,6 +288,7 @@ fn one_event_from_tomorrow_among_those_aged(seconds: u32) {
 }
 
 #[apply(test)]
+#[before_release]
 fn many_invalid_events_keep_their_reasons_with_exactly_once() {
     let mut env = TestEnv::new();
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
@@ -332,6 +336,7 @@ fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
 }
 
 #[apply(test)]
+#[before_release]
 fn exceeding_the_quarantine_limit_halts_the_worker() {
     let (mut env, mut worker) = start_worker("park_key", "");
     worker.stop();

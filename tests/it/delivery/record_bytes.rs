@@ -591,6 +591,7 @@ fn topic_and_headers_are_used_exactly() {
 }
 
 #[apply(test)]
+#[before_release]
 fn times_in_headers_do_not_depend_on_the_time_zone() {
     let outbox = CASE_OUTBOX.replace("event_type", "created_at");
     let mut env = env_with(&case_table("jsonb"), &outbox, &[]);

@@ -89,6 +89,7 @@ fn a_broker_that_delays_some_answers_is_not_slow() {
 }
 
 #[apply(test)]
+#[before_release]
 fn exactly_once_gets_the_builtin_sender_after_a_trial_that_writes_no_event() {
     let written = Arc::new(Mutex::new(Vec::new()));
     let seen = written.clone();
@@ -109,6 +110,7 @@ fn exactly_once_gets_the_builtin_sender_after_a_trial_that_writes_no_event() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_stream_keeps_its_sender_when_its_topic_grows_and_a_new_stream_chooses_again() {
     let mut env = TestEnv::new();
     create(&mut env, "");
@@ -127,6 +129,7 @@ fn a_stream_keeps_its_sender_when_its_topic_grows_and_a_new_stream_chooses_again
 }
 
 #[apply(test)]
+#[before_release]
 fn a_stream_without_a_stored_choice_keeps_librdkafka() {
     let mut env = TestEnv::new();
     create(&mut env, EXACTLY_ONCE);
@@ -187,6 +190,7 @@ fn a_codec_that_is_configured_later_does_not_stall_the_chosen_sender() {
 }
 
 #[apply(test)]
+#[before_release]
 fn brokers_that_do_not_suit_the_builtin_sender_get_librdkafka() {
     type Rule = fn(&Request) -> Action;
     let cases: [(&str, Rule); 3] = [

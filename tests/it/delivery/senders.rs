@@ -119,6 +119,7 @@ fn publish_with(sender: Sender, codec: &str, number: u8) -> Vec<Message> {
 }
 
 #[apply(test)]
+#[before_release]
 fn both_senders_publish_the_same_records_with_every_codec() {
     let expected = publish_with(Sender::Librdkafka, "none", 0);
     let tags = expected[0].headers.iter().filter(|(name, _)| name == "tag");
@@ -133,6 +134,7 @@ fn both_senders_publish_the_same_records_with_every_codec() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_request_carries_several_partitions_and_one_of_them_can_fail_alone() {
     for exactly_once in [false, true] {
         let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);
@@ -221,6 +223,7 @@ fn with_error<const CODE: i16>(response: &mut [u8]) {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_idle_worker_is_not_ready_while_only_the_senders_connections_are_stuck() {
     let (mut env, switch) = with_sender_fault(false, |_, is_on| {
         eventually("the fault ends", || (!is_on.load(SeqCst)).then_some(()));
@@ -233,6 +236,7 @@ fn an_idle_worker_is_not_ready_while_only_the_senders_connections_are_stuck() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_idle_worker_is_not_ready_while_it_is_denied_a_producer_id() {
     let (mut env, switch) = with_sender_fault(false, |request, _| match request.api_key {
         INIT_PRODUCER_ID => Action::EditResponse(with_error::<CLUSTER_AUTHORIZATION_FAILED>),
@@ -275,6 +279,7 @@ fn an_idle_worker_is_not_ready_without_its_transaction_coordinator() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unknown_producer_id_ends_the_session_and_loses_nothing() {
     for exactly_once in [false, true] {
         let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);
@@ -505,6 +510,7 @@ fn check_tries_the_builtin_sender_and_only_reads() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_builtin_sender_needs_no_more_connections_than_librdkafka() {
     for (exactly_once, connections) in [(true, 4), (false, 3)] {
         let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);

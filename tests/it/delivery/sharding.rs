@@ -125,6 +125,7 @@ fn split_around(env: &mut TestEnv, stop: impl FnOnce(&mut TestEnv)) -> [Share; 2
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_row_filters)]
 fn a_row_that_is_still_in_the_slot_is_not_taken_for_a_skipped_one() {
     let mut env = calm();
@@ -193,6 +194,7 @@ fn released_rows_stay_released_in_the_new_slots() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_row_filters)]
 fn the_new_slots_take_over_what_the_old_one_owes() {
     let mut env = calm();
@@ -267,6 +269,7 @@ fn the_new_slots_take_over_what_the_old_one_owes() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_row_filters)]
 fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     let mut env = calm();

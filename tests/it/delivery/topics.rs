@@ -126,6 +126,7 @@ fn missing_topics_are_created_up_to_topics_max() {
 
 /// librdkafka keeps a batch for a partition that was ever paused, instead of failing it when the topic disappears.
 #[apply(test)]
+#[before_release]
 fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
     let (mut env, prefix) = routed_env("new_topics = { partitions = 1 }");
     let mut worker = env.start_streaming();
@@ -234,6 +235,7 @@ fn new_topics_get_the_defaults_if_three_replicas_are_rejected() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_creates_no_topic_if_kafka_would_reject_one() {
     let mut env = TestEnv::new();
     let name = unique();
@@ -321,6 +323,7 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
     let (mut env, prefix) = routed_env("");
     env.configure(set().kafka("new_topics = { replication_factor = 9 }"));
@@ -355,6 +358,7 @@ fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
     let (mut env, prefix) = routed_env("");
     let name = format!("{prefix}.Order");
@@ -384,6 +388,7 @@ fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
 }
 
 #[apply(test)]
+#[before_release]
 fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     let (mut env, prefix) = routed_env("");
     let name = |kind: &str| format!("{prefix}.{kind}");

@@ -66,6 +66,7 @@ fn one_large_transaction_takes_less_than_64_mb() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_large_backlog_drains_in_less_than_64_mb() {
     let mut env = TestEnv::new();
     env.init();
@@ -81,6 +82,7 @@ fn a_large_backlog_drains_in_less_than_64_mb() {
 }
 
 #[apply(test)]
+#[before_release]
 fn long_and_short_transactions_interleave_across_restarts() {
     // Use a dedicated server, because the open transactions would block slot creation in other
     // tests.
@@ -640,6 +642,7 @@ fn prepared_transactions_are_published_when_committed() {
 }
 
 #[apply(test)]
+#[before_release]
 fn logical_messages_are_ignored() {
     let mut env = TestEnv::new();
     env.init();
@@ -665,6 +668,7 @@ fn logical_messages_are_ignored() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_copy_killed_half_way_replays_from_its_start() {
     const ROWS: i64 = 20_000;
     let mut env = TestEnv::new();
@@ -910,6 +914,7 @@ fn the_flush_position_never_goes_back() {
 }
 
 #[apply(test)]
+#[before_release]
 fn ten_restarts_cause_no_duplicates() {
     let mut env = TestEnv::new();
     env.settings.worker = "position_interval_ms = 600000".to_owned(); // only the stop writes the position

@@ -135,6 +135,7 @@ fn updates_are_applied_under_a_full_replica_identity() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_conda)]
 fn updates_are_applied_on_postgres_14_and_with_exactly_once() {
     let postgres = Arc::new(Postgres::start_version("14", &[]));
@@ -228,6 +229,7 @@ fn a_large_transaction_waits_for_room_on_disk_and_gets_every_update() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_switches_the_updates_of_a_running_stream_without_a_halt() {
     let mut env = with_key();
     env.configure(set().postgres("updates = false"));
@@ -339,6 +341,7 @@ fn check_unsuitable_tables(postgres: &Arc<Postgres>) {
 }
 
 #[apply(test)]
+#[before_release]
 fn only_the_setting_admits_a_table_that_cannot_have_updates() {
     check_unsuitable_tables(&servers::shared_postgres());
 }
@@ -537,6 +540,7 @@ fn halted_after_a_dropped_key() -> TestEnv {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_worker_halts_when_its_publication_loses_updates_until_they_are_restored() {
     let mut env = halted_after_a_dropped_key();
     env.exempt(POSITIONS, "a recovery replaces the slot");
@@ -673,6 +677,7 @@ fn a_row_filter_that_makes_updates_fail_is_reported() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_advice_to_add_a_replaced_table_without_a_key_turns_updates_off_only_with_the_setting() {
     let mut env = with_key();
     env.init();

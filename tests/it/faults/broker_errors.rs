@@ -111,6 +111,7 @@ fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped()
 }
 
 #[apply(test)]
+#[before_release]
 fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     follow_advice_on_timestamps(servers::shared_kafka(), "message.timestamp.before.max.ms");
 }
@@ -331,6 +332,7 @@ fn quota_throttling_is_distinguished_from_an_outage() {
 /// The proxy announces a pause, and holds each sender's probes until it is over. It passes metadata
 /// requests, which in a cluster can go to another broker.
 #[apply(test)]
+#[before_release]
 fn a_connection_that_a_quota_has_paused_stays_open() {
     /// The statistics report a pause within 5 s.
     const NOTICED_AFTER: Duration = Duration::from_secs(8);

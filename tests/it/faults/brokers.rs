@@ -92,6 +92,7 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
 fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     // Killing two of three brokers would also lose the controller quorum, so the topic requires all
     // three replicas instead.

@@ -71,6 +71,7 @@ fn the_worker_waits_while_kafka_rejects_its_timestamps() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn a_clock_that_jumps_by_an_hour_has_no_effect() {
     let mut env = TestEnv::new();

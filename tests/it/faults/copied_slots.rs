@@ -66,6 +66,7 @@ fn halts_and_recovers(version: &str, kafka: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn skipped_commits_are_a_gap_that_recover_repairs() {
     halts_and_recovers("16", "");
 }
@@ -87,6 +88,7 @@ fn skipped_commits_are_a_gap_on_19() {
 }
 
 #[apply(test)]
+#[before_release]
 fn commands_find_the_gap_before_a_worker_has_started() {
     let mut env = after_a_lossy_failover("18", "", false);
     let dropped = env.run(&["drop"]);
@@ -147,6 +149,7 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
 
 /// The consistent point is before the position, but the server restores it from a snapshot that another slot has saved.
 #[apply(test)]
+#[before_release]
 fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published() {
     let (mut env, standby) = cluster("17", "");
     let other = "other";
@@ -199,6 +202,7 @@ fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published(
 /// The server logs both "initial" points here, as it does at the first start of a slot that was
 /// created under load.
 #[apply(test)]
+#[before_release]
 fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
     let (mut env, standby) = cluster("18", "");
     let worker = env.start_streaming();

@@ -93,6 +93,7 @@ fn with_witness_file() -> (TestEnv, KafkaProxy) {
 }
 
 #[apply(test)]
+#[before_release]
 fn verification_abandons_a_deadlocked_consumer_and_retries() {
     let (mut env, proxy) = with_witness_file();
     env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));

@@ -34,11 +34,13 @@ fn in_the_table(env: &mut TestEnv) -> Committed {
 /// failover loses no published event. Commits that the standby lacks are lost by the database
 /// itself.
 #[apply(test)]
+#[before_release]
 fn a_promoted_standby_that_has_the_slot_loses_nothing_behind_the_same_address() {
     fail_over_with_the_slot("18");
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_postgres_19)]
 fn a_failover_loses_nothing_on_19() {
     fail_over_with_the_slot("19");

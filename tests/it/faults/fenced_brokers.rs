@@ -67,6 +67,7 @@ impl TwoBrokers {
 /// The producer's only connection is blocked by its Produce request, unless it happens to be still
 /// trying to reach broker 1.
 #[apply(test)]
+#[before_release]
 fn a_producer_leaves_a_fenced_broker_that_holds_its_request_and_does_not_return() {
     let mut env = TestEnv::new();
     env.settings.witness = "kind = 'none'".to_owned();
@@ -131,6 +132,7 @@ fn at_least_once_streams_without_a_second_opinion_and_its_witness_leaves_a_fence
 }
 
 #[apply(test)]
+#[before_release]
 fn exactly_once_and_verify_wait_for_a_second_opinion() {
     let (mut env, _) = behind_proxy(TestEnv::new(), true);
     env.start_and_deliver(5).stop();

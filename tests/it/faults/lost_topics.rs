@@ -173,6 +173,7 @@ fn a_topic_recreated_while_no_worker_runs_is_found_by_prune_and_by_the_next_work
 }
 
 #[apply(test)]
+#[before_release]
 fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
     let (mut env, mut worker) = delivered("");
     let name = env.topic.name.clone();
@@ -207,6 +208,7 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
 }
 
 #[apply(test)]
+#[before_release]
 fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     let mut env = calm();
     env.exempt(EVENTS, "the dead letters are lost");
@@ -334,6 +336,7 @@ fn accepting_fewer_partitions_does_not_accept_the_lost_events() {
 }
 
 #[apply(test)]
+#[before_release]
 fn restoring_the_partitions_ends_the_halt_but_not_the_alarm() {
     let (mut env, mut worker) = delivered("");
     worker.stop();

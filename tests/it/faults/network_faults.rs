@@ -26,6 +26,7 @@ fn wal_sender_timeout(env: &mut TestEnv, seconds: u32) {
 }
 
 #[apply(test)]
+#[before_release]
 fn high_latency_to_both_servers_only_slows_the_worker() {
     let (mut env, kafka) = kafka_through_a_proxy();
     let postgres = postgres_through_a_proxy(&mut env);
@@ -284,6 +285,7 @@ fn the_worker_detects_and_survives_a_frozen_postgresql() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unresponsive_broker_is_reported_while_nothing_is_in_flight() {
     let (mut env, proxy) = kafka_through_a_proxy();
     let mut worker = env.start_and_deliver(10);

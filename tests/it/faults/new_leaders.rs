@@ -9,6 +9,7 @@ use crate::support::pruning::{calm, watermark_passed};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 #[apply(test)]
+#[before_release]
 fn verify_waits_for_the_offsets_of_a_new_leader() {
     const NOT_LEADER_OR_FOLLOWER: i16 = 6;
     const UNKNOWN_LEADER_EPOCH: i16 = 75;

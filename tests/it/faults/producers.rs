@@ -87,6 +87,7 @@ fn a_retriable_error_in_a_recreated_topic_loses_and_reorders_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
     let expiry = [
         "producer.id.expiration.ms=1",
@@ -123,6 +124,7 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
 
 /// With the small batch limits, librdkafka would split the batches that it is given.
 #[apply(test)]
+#[before_release]
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
     let small = "'batch.size' = 2000\n'batch.num.messages' = 3";
     for (properties, exactly_once) in [
@@ -163,6 +165,7 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
 
 /// librdkafka turns DUPLICATE_SEQUENCE_NUMBER into a success without an offset, as it does an overtaken batch.
 #[apply(test)]
+#[before_release]
 fn a_report_without_an_offset_is_not_an_acknowledgement() {
     for exactly_once in [false, true] {
         let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);

@@ -82,6 +82,7 @@ fn a_row_excluded_by_a_reverted_change_is_reported() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_row_written_during_a_change_and_committed_later_is_detected() {
     let mut env = TestEnv::new();
     env.exempt(
@@ -144,6 +145,7 @@ fn a_change_that_is_undone_before_the_next_start_still_halts_the_worker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn without_a_free_slot_to_check_the_wal_a_change_halts_the_worker() {
     let server = Arc::new(Postgres::start(&[
         "wal_level=logical",

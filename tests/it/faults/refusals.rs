@@ -189,6 +189,7 @@ fn a_dropped_slot_halts_the_worker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_recreated_slot_halts_the_worker() {
     let mut env = TestEnv::new();
     let mut worker = streaming(&mut env);
@@ -480,6 +481,7 @@ fn changed_and_back(mut env: TestEnv, there: &str, back: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_publication_change_reverted_between_two_checks_halts_the_worker() {
     let mut env = TestEnv::new();
     // With updates, the worker would notice this change before it publishes a later event.
@@ -524,6 +526,7 @@ fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_table_swapped_with_a_copy_halts_the_worker() {
     let mut env = TestEnv::new();
     let worker = streaming(&mut env);
@@ -594,6 +597,7 @@ fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_deleted_position_row_halts_the_worker() {
     let mut env = TestEnv::new();
     let worker = streaming(&mut env);
@@ -616,6 +620,7 @@ fn raise_position(env: &mut TestEnv, to: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
     // Both the next update of the position and the next start check detect the change.
     for ends_the_session in [false, true] {
@@ -824,6 +829,7 @@ fn an_oversized_payload_halts_the_worker_until_it_is_skipped() {
 /// With compression, only the broker can determine whether the record fits. The position covers the
 /// events that it acknowledged earlier, so a restart duplicates nothing.
 #[apply(test)]
+#[before_release]
 fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped() {
     let mut env = small_limit("\"compression.type\" = \"lz4\"");
     let mut worker = streaming(&mut env);
@@ -885,6 +891,7 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
 
 /// Raising the limit is the alternative to `skip`, and preserves the order of the key.
 #[apply(test)]
+#[before_release]
 fn an_oversized_payload_is_published_in_order_once_the_limit_is_raised() {
     run_parallel(["", "\"compression.type\" = \"lz4\""].map(|properties| {
         move || {
@@ -947,6 +954,7 @@ fn a_streaming_worker_notices_a_raised_limit() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_null_key_halts_the_worker_until_it_is_skipped() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
     let mut env = TestEnv::with(
@@ -966,6 +974,7 @@ fn a_null_key_halts_the_worker_until_it_is_skipped() {
 /// Two tables share a topic, and one uses the commit time as the timestamp, which the broker finds
 /// too old. The broker rejects the whole batch without naming the record.
 #[apply(test)]
+#[before_release]
 fn the_invalid_event_in_a_rejected_batch_is_identified() {
     let late = OUTBOX
         .replace("outbox_event (", "late (")
@@ -1027,6 +1036,7 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
 
 /// `skip` depends on the refusal in the position row.
 #[apply(test)]
+#[before_release]
 fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
     let mut env = TestEnv::with(
@@ -1199,6 +1209,7 @@ fn keys_keep_their_partitions_when_partitions_are_added() {
 }
 
 #[apply(test)]
+#[before_release]
 fn rows_written_under_another_table_name_halt_the_worker() {
     let replaced = "BEGIN; ALTER TABLE outbox_event RENAME TO archive;
         CREATE TABLE outbox_event (LIKE archive INCLUDING ALL); COMMIT";

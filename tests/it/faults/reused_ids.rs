@@ -104,6 +104,7 @@ fn recover_publishes_reused_ids_after_a_lagging_standby_is_promoted() {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_publishes_reused_ids_after_a_restore_without_a_witness() {
     check_recovery(Failure::Restore, NO_WITNESS, "at_least_once", &[]);
 }
@@ -164,6 +165,7 @@ fn recover_lists_reused_ids_that_are_members_of_a_json_column() {
 
 /// The slot is lost later, when neither the position row nor the witness shows the promotion any more.
 #[apply(test)]
+#[before_release]
 #[unless(before_postgres_17)]
 fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lost_records() {
     let mut env = environment(IDENTITY, "", "at_least_once");
@@ -198,6 +200,7 @@ fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lo
 }
 
 #[apply(test)]
+#[before_release]
 fn a_rerun_recognizes_its_own_records_and_a_later_recover_remembers_the_loss() {
     let mut env = environment(IDENTITY, "", "at_least_once");
     let before = fail_over(&mut env, Failure::Restore, LOST);
@@ -220,6 +223,7 @@ fn a_rerun_recognizes_its_own_records_and_a_later_recover_remembers_the_loss() {
 
 /// No worker has written a witness record since the lost events were published.
 #[apply(test)]
+#[before_release]
 fn with_exactly_once_a_failover_that_loses_recovered_events_hides_no_new_event() {
     let mut env = environment(IDENTITY, "", "exactly_once");
     let mut worker = env.start_streaming();
@@ -238,6 +242,7 @@ fn with_exactly_once_a_failover_that_loses_recovered_events_hides_no_new_event()
 }
 
 #[apply(test)]
+#[before_release]
 fn a_witness_record_behind_an_open_transaction_hides_no_new_event_later() {
     let name = format!("witness_{}", unique());
     let mut env = environment(IDENTITY, &format!("topic = '{name}'"), "exactly_once");
@@ -329,6 +334,7 @@ fn a_promotion_before_the_first_worker_repeats_existing_rows_and_says_so() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_promotion_that_loses_nothing_causes_neither_duplicates_nor_a_warning() {
     let mut env = environment(IDENTITY, "", "at_least_once");
     let before = fail_over(&mut env, Failure::Promotion, 0);
@@ -442,6 +448,7 @@ fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
 
 /// Neither the rows nor the position row of the promoted server name the topic of the lost events.
 #[apply(test)]
+#[before_release]
 fn a_topic_that_only_the_lost_history_used_is_searched() {
     let mut env = environment(IDENTITY, "", "at_least_once");
     let prefix = env.topic.name.clone();
@@ -518,6 +525,7 @@ fn a_switchover_and_a_switchover_back_cause_no_warning() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_promotion_from_before_the_stream_began_is_no_doubt_of_its_recovery() {
     let server = Postgres::start(&[]);
     server.stop("fast");

@@ -528,6 +528,7 @@ fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order() {
     let mut env = TestEnv::new();
     // Keep many events in flight, so that the frozen worker has records to send when it resumes.

@@ -108,6 +108,7 @@ fn a_slot_recreated_on_the_new_timeline_is_refused() {
 
 /// This is the case that the witness exists for. The worker logs at startup that it has none.
 #[apply(test)]
+#[before_release]
 #[unless(before_postgres_17)]
 fn without_a_witness_a_lagging_promotion_goes_undetected() {
     let mut env = promote_a_lagging_standby("kind = 'none'");
@@ -376,6 +377,7 @@ fn a_clone_that_streams_first_locks_the_original_out() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_clone_of_a_streaming_original_is_refused() {
     let (mut env, copy) = clone();
     deliver(&mut env, 10);

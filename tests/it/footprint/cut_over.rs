@@ -115,6 +115,7 @@ impl Outbox {
 }
 
 #[apply(test)]
+#[before_release]
 fn check_and_a_standby_worker_do_not_read_the_outbox() {
     for pages in [250, 2500] {
         let mut outbox = Outbox::cut_over(pages, &[]);
@@ -199,6 +200,7 @@ fn check_reads_of_pruning(batches_per_retention: u64, batch_pages: u64) {
 }
 
 #[apply(test)]
+#[before_release]
 fn pruning_reads_each_page_at_most_four_times() {
     check_reads_of_pruning(6, 600);
 }
@@ -211,6 +213,7 @@ fn ten_times_the_pages_are_each_read_at_most_four_times() {
 }
 
 #[apply(test)]
+#[before_release]
 fn expired_rows_are_pruned_after_their_release_and_after_a_cluster() {
     let mut outbox = Outbox::cut_over(RANGE_PAGES, &[]);
     outbox.env.sql(

@@ -41,6 +41,7 @@ fn bytes_to_prune(ranges: u64) -> u64 {
 }
 
 #[apply(test)]
+#[before_release]
 fn prune_sends_the_dead_letters_once_however_large_the_table_is() {
     let [small, large] = [1, 8].map(bytes_to_prune);
     println!("sent {small} and {large} bytes");

@@ -52,6 +52,7 @@ fn write_until_watermark(env: &mut TestEnv, watermarks: i64) {
 /// This takes a minute, because that is the default interval of all periodic work. Explicit
 /// verification writes the same rows as implicit verification.
 #[apply(test)]
+#[before_release]
 fn few_rows_die_and_few_pages_are_read_beside_an_old_snapshot() {
     let mut env = TestEnv::on(servers::shared_postgres(), servers::shared_kafka());
     env.exempt(EVENTS, "checking fifty partitions would only add load");

@@ -31,6 +31,7 @@ fn cut_over(polled_rows: u64) -> TestEnv {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_first_pass_needs_no_temporary_files_for_the_pollers_rows() {
     for size in [1, 10] {
         let mut env = cut_over(size * POLLED_ROWS);
@@ -56,6 +57,7 @@ fn the_first_pass_needs_no_temporary_files_for_the_pollers_rows() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_restart_with_a_listed_row_does_not_read_the_old_records() {
     let [small, large] = [1, 10].map(|size| {
         let mut env = cut_over(size * HISTORY_RECORDS);
@@ -84,6 +86,7 @@ fn a_restart_with_a_listed_row_does_not_read_the_old_records() {
 }
 
 #[apply(test)]
+#[before_release]
 fn check_and_status_note_passes_that_read_much() {
     let mut env = cut_over(0);
     let note = |env: &TestEnv| finding(env, "run", "verification_cost");

@@ -39,6 +39,7 @@ fn assert_can_be_operated(stage: &mut ManualEnv, config: &toml::Table) {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_tutorial_leads_a_new_service_to_a_pruning_worker_and_a_backfill() {
     let mut stage = ManualEnv::new();
     let config = follow(

@@ -144,6 +144,7 @@ pub(super) fn follow(stage: &mut ManualEnv, parts: Vec<PagePart>) -> toml::Table
 }
 
 #[apply(test)]
+#[before_release]
 fn the_tutorial_leads_to_production_on_hosts_and_then_with_the_chart() {
     let mut stage = ManualEnv::new();
     let config = follow(&mut stage, takeover());

@@ -966,6 +966,7 @@ fn a_table_pattern_is_resolved_against_the_database() {
 }
 
 #[apply(test)]
+#[before_release]
 fn adopt_can_be_rerun_after_a_kill_at_any_step() {
     let mut env = calm();
     let connector = with_connector(&mut env);
@@ -1149,6 +1150,7 @@ fn adopt_waits_for_a_transaction_that_began_while_its_publication_was_created() 
 }
 
 #[apply(test)]
+#[before_release]
 fn an_adopted_slot_publishes_the_inserted_values_unless_updates_are_asked_for() {
     let mut env = calm();
     let connector = with_connector(&mut env);
@@ -1171,6 +1173,7 @@ fn an_adopted_slot_publishes_the_inserted_values_unless_updates_are_asked_for() 
 }
 
 #[apply(test)]
+#[before_release]
 fn a_slot_that_debezium_takes_back_is_detected() {
     let mut env = calm();
     let connector = with_connector(&mut env);
@@ -1400,6 +1403,7 @@ fn check_bytes(env: &mut TestEnv, messages: &[Message]) -> usize {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     let mut env = calm();

@@ -366,6 +366,7 @@ fn compare_leads_from_a_poller_that_sets_a_status_to_the_worker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn compare_leads_from_a_poller_that_remembers_an_id_to_the_worker() {
     let poller = Poller {
         columns: SERIAL,
@@ -382,6 +383,7 @@ fn compare_leads_from_a_poller_that_remembers_an_id_to_the_worker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn compare_leads_from_a_poller_that_deletes_its_rows_to_the_worker() {
     let poller = Poller {
         columns: UUID,
@@ -394,6 +396,7 @@ fn compare_leads_from_a_poller_that_deletes_its_rows_to_the_worker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn compare_needs_no_logical_wal_and_changes_nothing() {
     let mut shop = Shop::on(Arc::new(Postgres::start(&["wal_level=replica"])), PLAIN);
     let nothing = shop.compare(&[]);
@@ -449,6 +452,7 @@ fn compare_needs_no_logical_wal_and_changes_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
 fn rows_without_a_record_are_a_difference_unless_retention_explains_them() {
     let mut shop = Shop::new(PLAIN);
     shop.configure();

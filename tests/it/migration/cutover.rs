@@ -530,6 +530,7 @@ fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_row_that_is_left_unpublished_keeps_a_status_that_no_poller_selects() {
     let mut env = edited(with_a_flag(servers::shared_postgres()));
     env.sql(
@@ -641,6 +642,7 @@ fn bypassing_trigger(env: &mut TestEnv, write: impl Fn(&mut TestEnv)) {
 }
 
 #[apply(test)]
+#[before_release]
 fn new_rows_are_stream_owned_whatever_the_application_writes() {
     let mut env = shop(poller::TABLES);
     env.configure(set().worker("watermark_interval_ms = 1\n[prune]\ncompare_values = false"));
@@ -735,6 +737,7 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     let mut env = shop(poller::TABLES);
     pay_all(&mut env, 1..11);
@@ -980,6 +983,7 @@ fn assert_events_are_reported_as_held(env: &TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_interrupted_handback_is_reported_until_it_is_finished() {
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     worker.signal("STOP");
@@ -1176,6 +1180,7 @@ fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
 }
 
 #[apply(test)]
+#[before_release]
 fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     const FENCE: &str = "SELECT fence_lsn || ' ' || phase || ' ' || epoch
                          FROM outbox_tailer.ownership JOIN outbox_tailer.position USING (slot)";
@@ -1254,6 +1259,7 @@ fn a_cutover_does_not_report_success_after_the_slot_was_dropped() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_drain_that_is_killed_is_finished_by_the_next() {
     const BATCH: i64 = 1000; // the drain's batch size
     let mut env = shop(poller::TABLES);
@@ -1340,6 +1346,7 @@ fn an_event_that_bypassed_the_trigger_within_a_gap_is_recovered() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_repeated_cutover_does_not_make_a_later_event_the_pollers() {
     let table = |name| {
         format!(
@@ -1380,6 +1387,7 @@ fn a_repeated_cutover_does_not_make_a_later_event_the_pollers() {
 }
 
 #[apply(test)]
+#[before_release]
 fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     env.wait_confirmed();
@@ -1847,6 +1855,7 @@ fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_orde
 }
 
 #[apply(test)]
+#[before_release]
 fn a_halted_worker_resumes_when_a_drain_has_unblocked_a_handback() {
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     // A handback does not begin once the worker has halted.

@@ -203,6 +203,7 @@ fn cut_over(mut env: TestEnv, mut send: SendRecords, claim: &str, record: &str, 
 }
 
 #[apply(test)]
+#[before_release]
 fn consumers_of_a_librdkafka_poller_apply_each_event_once() {
     let env = shop("bigserial PRIMARY KEY");
     let send = librdkafka(&env, "consistent_random");
@@ -211,6 +212,7 @@ fn consumers_of_a_librdkafka_poller_apply_each_event_once() {
 }
 
 #[apply(test)]
+#[before_release]
 fn consumers_of_a_java_poller_apply_each_event_once() {
     let env = shop(&format!("{UUID} PRIMARY KEY"));
     let send = java(&env);

@@ -515,6 +515,7 @@ fn the_slot_query_returns_no_row_on_a_standby() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn the_runbook_recovers_the_unstreamed_events_of_a_lost_slot() {
     let mut env = TestEnv::with_small_wal_limit();

@@ -50,6 +50,7 @@ fn topic_is_lost_twice(mode: Mode) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_topic_that_is_lost_again_after_its_backfill() {
     topic_is_lost_twice(StoppedBefore);
 }
@@ -70,6 +71,7 @@ fn partitioner_is_wrong(mode: Mode) {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_halt_of_a_stopped_worker() {
     partitioner_is_wrong(StoppedAfter);
 }

@@ -146,6 +146,7 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     let mut env = with_reachable_worker();
     env.init();

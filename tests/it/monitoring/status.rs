@@ -387,6 +387,7 @@ fn postgresql_that_is_down_or_unresponsive_is_reported() {
 }
 
 #[apply(test)]
+#[before_release]
 fn kafka_that_is_down_or_unresponsive_is_reported() {
     let mut env = TestEnv::new();
     env.init();

@@ -144,6 +144,7 @@ fn a_ratio_sampler_omits_spans_but_no_events() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_failing_collector_delays_no_event_shutdown_or_takeover() {
     let mut env = traced_outbox();
     let collector = Collector::counting();

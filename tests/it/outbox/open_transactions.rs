@@ -34,6 +34,7 @@ fn publish_and_drop_slot(env: &mut TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_waits_for_the_transaction_of_another_producer() {
     let mut env = environment("exactly_once");
     let other = open_transaction(&env.topic, &env.database, "other");

@@ -79,6 +79,7 @@ fn the_log_names_a_kafka_transaction_that_hides_the_witness_record() {
 }
 
 #[apply(test)]
+#[before_release]
 fn status_says_how_to_end_the_transaction_that_a_recovery_waits_for() {
     let mut env = environment("");
     let mut forgotten = env.connect();
@@ -155,6 +156,7 @@ fn one_of_two_workers_replaces_a_dropped_slot_under_load() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_row_above_the_size_limit_is_left_to_the_command() {
     let mut env = environment("");
     let settings = "row_bytes_max = 100_000\n[recover]\nautomatic = true";
@@ -734,6 +736,7 @@ fn lose_slot_hours_later(env: &mut TestEnv, mut worker: Worker) {
 }
 
 #[apply(test)]
+#[before_release]
 fn with_exactly_once_a_rewritten_row_is_searched_for_in_the_whole_topic() {
     let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), REVISIONS, &[]);

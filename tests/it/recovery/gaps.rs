@@ -113,12 +113,14 @@ fn an_advanced_slot_records_exactly_the_skipped_events() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_recreated_slot_records_exactly_the_skipped_events() {
     let again = "SELECT pg_drop_replication_slot('$S'); SELECT pg_create_logical_replication_slot('$S', 'pgoutput')";
     check_gap(&mut calm(), again);
 }
 
 #[apply(test)]
+#[before_release]
 fn an_externally_advanced_position_is_moved_back_without_loss() {
     for witness in ["", "kind = 'none'"] {
         let mut env = calm();
@@ -150,6 +152,7 @@ fn an_externally_advanced_position_is_moved_back_without_loss() {
 }
 
 #[apply(test)]
+#[before_release]
 fn events_written_during_a_publication_change_are_recorded() {
     let mut env = calm();
     let mut worker = delivered(&mut env);
@@ -181,6 +184,7 @@ fn events_written_during_a_publication_change_are_recorded() {
 /// Rows are decoded with the catalogs of their time, so the events that are already in the slot
 /// cannot be streamed.
 #[apply(test)]
+#[before_release]
 fn a_recreated_publication_records_all_undelivered_events() {
     let mut env = calm();
     let mut worker = delivered(&mut env);
@@ -245,6 +249,7 @@ fn accept_gap_fails_without_a_gap() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_killed_accept_gap_can_be_run_again() {
     let mut env = calm();
     env.exempt(
@@ -391,6 +396,7 @@ fn drop_that_was_killed_after_dropping_the_slot_can_be_run_again() {
 }
 
 #[apply(test)]
+#[before_release]
 fn drop_keeps_a_publication_that_another_slot_uses() {
     let mut env = calm();
     let mut worker = delivered(&mut env);

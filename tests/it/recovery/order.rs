@@ -79,6 +79,7 @@ fn transaction_ids_order_the_events_if_the_operator_chooses_them() {
 }
 
 #[apply(test)]
+#[before_release]
 fn transaction_ids_order_events_that_are_more_than_half_a_cycle_old() {
     let mut env = environment(Arc::new(Postgres::start(&[])), "");
     drop_slot(&mut env);
@@ -154,6 +155,7 @@ fn checked(env: &TestEnv, list: &str, name: &str) -> Option<Value> {
 }
 
 #[apply(test)]
+#[before_release]
 fn ids_that_exceed_their_sequence_order_nothing() {
     let mut env = environment(servers::shared_postgres(), ", n bigserial UNIQUE");
     // Two processes have taken a block of ids each.

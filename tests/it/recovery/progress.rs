@@ -17,6 +17,7 @@ fn wait_until_refused(env: &TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 fn another_role_sees_the_progress_of_the_command_until_that_is_killed() {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "the recovery is killed");
@@ -86,6 +87,7 @@ fn a_recovery_that_ends_while_status_reads_is_not_advised_again() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_worker_logs_and_serves_the_phase_in_which_its_recovery_waits() {
     let mut env = environment("");
     drop_slot(&mut env);

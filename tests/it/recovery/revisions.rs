@@ -53,6 +53,7 @@ fn assert_few_reads(env: &mut TestEnv, case: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_table_is_read_neither_in_index_order_nor_once_for_each_key() {
     let mut env = with_gap(
         &format!(
@@ -85,6 +86,7 @@ fn the_table_is_read_neither_in_index_order_nor_once_for_each_key() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_same_revisions_are_missing_with_and_without_an_index() {
     let mut env = with_gap(
         "CREATE TABLE outbox_event (event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id varchar(9) NOT NULL,

@@ -139,6 +139,7 @@ fn stored(env: &mut TestEnv, condition: &str) -> Committed {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
     let mut env = new_env();
     env.init();
@@ -568,6 +569,7 @@ fn the_rate_limit_is_respected() {
 }
 
 #[apply(test)]
+#[before_release]
 fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     let mut env = new_env();
     env.init();

@@ -73,6 +73,7 @@ fn run(is_streamed: bool, mut is_selected: impl FnMut(&Options) -> bool) {
 }
 
 #[apply(test)]
+#[before_release]
 fn one_configuration_for_each_on_poison_loses_nothing() {
     let mut seen = std::collections::HashSet::new();
     run(false, |options| {

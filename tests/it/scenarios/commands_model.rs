@@ -99,6 +99,7 @@ fn pruning_keeps_the_missed_rows_of_a_trimmed_topic() {
 }
 
 #[apply(test)]
+#[before_release]
 fn ordinary_changes_hide_no_loss() {
     let plans = [
         // Transaction markers leave gaps in the offsets, as compaction does.

@@ -28,6 +28,7 @@ const SERVER_SETTINGS: [&str; 3] = [
 ];
 
 #[apply(test)]
+#[before_release]
 fn a_year_passes_without_an_operator() {
     live_through_a_year("at_least_once");
 }

@@ -10,6 +10,7 @@ use crate::support::users::SecuredKafka;
 use crate::support::{eventually, servers};
 
 #[apply(test)]
+#[before_release]
 fn the_worker_retries_while_its_topic_acl_is_revoked() {
     let broker = SecuredKafka::start(&["tailer"], &["allow.everyone.if.no.acl.found=true"]);
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));

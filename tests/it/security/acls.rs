@@ -56,6 +56,7 @@ fn init(env: &TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_documented_acls_suffice_for_every_command() {
     let broker = guarded_broker();
     let mut env = env(&broker, "careful", &[]);
@@ -117,6 +118,7 @@ fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
 }
 
 #[apply(test)]
+#[before_release]
 fn with_exactly_once_a_missing_write_acl_is_named_and_the_worker_stays_unready() {
     let broker = guarded_broker();
     let mut env = env(&broker, "mute", &[]);
@@ -161,6 +163,7 @@ fn with_exactly_once_a_missing_write_acl_is_named_and_the_worker_stays_unready()
 }
 
 #[apply(test)]
+#[before_release]
 fn the_acls_that_init_suggests_for_the_witness_are_enough() {
     let broker = guarded_broker();
     let env = env(&broker, "first", &[]);
@@ -186,6 +189,7 @@ fn the_acls_that_init_suggests_for_the_witness_are_enough() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_limit_that_the_user_may_not_read_is_left_to_the_broker() {
     let broker = guarded_broker();
     let mut env = env(&broker, "blind", &[("max.message.bytes", "3000000")]);
@@ -218,6 +222,7 @@ fn a_limit_that_the_user_may_not_read_is_left_to_the_broker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     let broker = guarded_broker();
     let mut env = env(&broker, "plain", &[]);

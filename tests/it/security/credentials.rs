@@ -114,11 +114,13 @@ fn assert_worker_follows_leases(keys: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_worker_follows_a_user_and_a_password_in_files() {
     assert_worker_follows_leases("user_file = 'DIR/user'\npassword_file = 'DIR/password'");
 }
 
 #[apply(test)]
+#[before_release]
 fn the_worker_follows_a_url_in_a_file() {
     assert_worker_follows_leases("url_file = 'DIR/url'");
 }

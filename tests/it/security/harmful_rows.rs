@@ -77,6 +77,7 @@ fn no_row_is_routed_to_a_reserved_topic() {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_replaces_a_witness_record_with_an_implausible_epoch() {
     let mut env = TestEnv::new();
     env.exempt(POSITIONS, "recover replaces the slot");
@@ -129,6 +130,7 @@ fn a_large_row_is_parked_with_one_copy() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_row_above_the_limit_halts_the_worker_without_being_held_and_can_be_skipped() {
     let mut env = calm();
     configure_on_poison(&mut env, "park_key");
@@ -171,6 +173,7 @@ fn a_row_above_the_limit_halts_the_worker_without_being_held_and_can_be_skipped(
 }
 
 #[apply(test)]
+#[before_release]
 fn a_huge_key_is_not_copied_into_the_refusal() {
     let mut env = calm();
     env.exempt(EVENTS, "an event is skipped");

@@ -190,6 +190,7 @@ fn assert_all_clients_authenticate(env: &mut TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 fn scram_authentication_works() {
     let broker = authenticating_broker();
     let mut env = broker.env(
@@ -202,6 +203,7 @@ fn scram_authentication_works() {
 }
 
 #[apply(test)]
+#[before_release]
 fn client_certificate_authentication_works() {
     let broker = authenticating_broker();
     let file = |name: &str| broker.folder.join(name).display().to_string();
@@ -225,6 +227,7 @@ fn client_certificate_authentication_works() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_encrypted_key_and_a_pkcs12_keystore_work() {
     let broker = authenticating_broker();
     let [ca, certificate, key] =
@@ -251,6 +254,7 @@ fn an_encrypted_key_and_a_pkcs12_keystore_work() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_worker_accepts_a_wrong_host_name_only_if_the_check_is_off() {
     let broker = authenticating_broker();
     let [ca, certificate, key] =
@@ -321,6 +325,7 @@ fn a_certificate_without_the_brokers_name_is_not_blamed_on_the_ca_alone() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_suggested_command_converts_a_java_keystore() {
     let mut env = TestEnv::new();
     let store = servers::folder("keystore").join("client.jks");
@@ -354,6 +359,7 @@ fn the_suggested_command_converts_a_java_keystore() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_suggested_command_exports_a_pkcs12_trust_store() {
     let broker = authenticating_broker();
     let [ca, store, certificate, key] =
@@ -390,6 +396,7 @@ fn the_suggested_command_exports_a_pkcs12_trust_store() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_worker_reconnects_once_a_renewed_certificate_matches_its_key() {
     let broker = authenticating_broker();
     let stem = unique();
@@ -454,6 +461,7 @@ fn token_endpoint(token: String) -> u16 {
 }
 
 #[apply(test)]
+#[before_release]
 fn every_client_fetches_tokens_from_an_oidc_server() {
     let broker = authenticating_broker();
     let endpoint = token_endpoint(broker.token());
@@ -479,6 +487,7 @@ fn create_witness_topic(env: &TestEnv) -> Topic {
 }
 
 #[apply(test)]
+#[before_release]
 fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let broker = authenticating_broker();
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
@@ -515,6 +524,7 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
 }
 
 #[apply(test)]
+#[before_release]
 fn topics_are_described_and_created_after_the_first_token_has_expired() {
     const LIFETIME_SECONDS: u64 = 15;
     let broker = authenticating_broker();
@@ -552,6 +562,7 @@ fn topics_are_described_and_created_after_the_first_token_has_expired() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_token_from_a_file_is_reread() {
     let broker = authenticating_broker();
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");

@@ -40,6 +40,7 @@ fn env(authority: &Certified) -> TestEnv {
 }
 
 #[apply(test)]
+#[before_release]
 fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let folder = servers::folder("certificates");
     let authority = certify("root.example", None);
@@ -144,6 +145,7 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_worker_streams_with_each_password_method() {
     let mut env = env(&certify("root.example", None));
     env.configure(
@@ -206,6 +208,7 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_backlog_arrives_over_tls_and_the_worker_survives_a_server_crash() {
     let mut env = env(&certify("root.example", None));
     env.configure(

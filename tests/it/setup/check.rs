@@ -77,6 +77,7 @@ fn configure(env: &mut TestEnv, tables: &[&str]) {
 
 /// Combines every fault of the server's settings with every fault of a publication's tables.
 #[apply(test)]
+#[before_release]
 #[unless(before_postgres_18)]
 fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     let settings = [
@@ -275,6 +276,7 @@ const COPY_BACK: &str = "SELECT pg_copy_logical_replication_slot('kept_{slot}', 
 const RESTORE_POSITION: &str = "DELETE FROM outbox_tailer.position; INSERT INTO outbox_tailer.position SELECT * FROM kept_position";
 
 #[apply(test)]
+#[before_release]
 fn faults_of_slot_and_position_are_found() {
     let mut env = TestEnv::new();
     env.init();
@@ -557,6 +559,7 @@ fn missing_privileges_are_reported_for_each_command() {
 }
 
 #[apply(test)]
+#[before_release]
 fn missing_kafka_acls_are_reported() {
     let broker = SecuredKafka::start(&["tailer"], &[]);
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));

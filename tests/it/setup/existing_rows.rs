@@ -266,6 +266,7 @@ const LAST_ROW_IS_TOO_LARGE: &str =
     "UPDATE outbox_event SET payload = to_jsonb(repeat('x', 2000000)) WHERE revision = 69";
 
 #[apply(test)]
+#[before_release]
 fn an_interrupted_run_starts_again_if_its_topic_is_another_or_was_recreated() {
     let new = || streaming_another_table(TestEnv::new());
     assert_starts_again(new(), LAST_ROW_IS_TOO_LARGE, |env| recreate(env, 6));
@@ -278,6 +279,7 @@ fn an_interrupted_run_starts_again_if_its_topic_is_another_or_was_recreated() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_batch_that_only_kafka_has_committed_is_published_again_to_a_recreated_topic() {
     let mut env = TestEnv::new();
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();

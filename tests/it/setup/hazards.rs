@@ -81,6 +81,7 @@ fn audited(env: &mut TestEnv, action: &str) -> String {
 }
 
 #[apply(test)]
+#[before_release]
 fn timestamps_past_retention_are_announced_and_counted() {
     let mut env = with_backlog();
     let topics = [

@@ -488,6 +488,7 @@ fn owner(env: &mut TestEnv) -> String {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_role_without_pg_read_all_stats_is_warned_of_open_transactions_and_waits_for_them() {
     let tables = format!("{OUTBOX}; CREATE TABLE noise (n int)");
     let mut env = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
@@ -511,6 +512,7 @@ fn a_role_without_pg_read_all_stats_is_warned_of_open_transactions_and_waits_for
 }
 
 #[apply(test)]
+#[before_release]
 fn autovacuum_is_cancelled_even_for_a_role_without_pg_read_all_stats() {
     let slow = [
         "autovacuum_naptime=1s",
@@ -875,6 +877,7 @@ fn a_removed_table_stays_in_a_publication_that_another_slot_uses() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_stream_of_another_service_is_not_replaced() {
     let mut env = bed_with_extra();
     let mut worker = env.start_and_deliver(1);
@@ -900,6 +903,7 @@ fn the_stream_of_another_service_is_not_replaced() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_table_that_was_dropped_can_be_removed() {
     let mut env = bed_with_extra();
     configure(&mut env, &["outbox_event", "extra"]);
@@ -1066,6 +1070,7 @@ fn works(env: &mut TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_oldest_kafka)]
 fn the_oldest_kafka_works_in_both_delivery_modes() {
     let (server, kafka) = (
@@ -1082,6 +1087,7 @@ fn the_oldest_kafka_works_in_both_delivery_modes() {
 }
 
 #[apply(test)]
+#[before_release]
 fn postgresql_14_works() {
     works_on("14");
 }
@@ -1105,6 +1111,7 @@ fn postgresql_17_works() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_postgres_19)]
 fn postgresql_19_works() {
     let server = Postgres::start_version("19", &[]);

@@ -140,6 +140,7 @@ fn a_worker_follows_a_renamed_table_after_a_restart() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_moves_the_skips_and_destinations_of_a_renamed_table_and_keeps_its_backlog() {
     let mut env = small_limit("");
     env.exempt(

@@ -249,6 +249,7 @@ fn a_demo_that_is_forced_to_stop_names_the_slot_that_the_next_one_removes() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_demo_that_fails_leaves_nothing_behind() {
     let server = shared_postgres();
     // librdkafka's mock broker does not create topics on request.
@@ -282,6 +283,7 @@ fn a_demo_that_fails_leaves_nothing_behind() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_demo_ignores_the_configured_tables_and_reports_why_kafka_is_unreachable() {
     let server = servers::Postgres::start(&[]);
     let folder = servers::folder("demo");

@@ -169,6 +169,7 @@ fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_postgres_19)]
 fn postgresql_19_needs_no_logical_wal_level_through_a_lost_slot_and_a_failover() {
     let settings = ["wal_level=replica", "max_slot_wal_keep_size=10GB"];

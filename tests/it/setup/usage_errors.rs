@@ -767,6 +767,7 @@ fn no_secret_is_printed() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
     let mut env = TestEnv::new();
     let slot = env.slot.clone();

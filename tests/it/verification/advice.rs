@@ -65,6 +65,7 @@ fn run_all(env: &TestEnv, commands: &[String]) {
 }
 
 #[apply(test)]
+#[before_release]
 fn no_step_for_a_missing_event_refuses_a_compacted_topic() {
     let mut env = verifying();
     env.topic.set("cleanup.policy", "compact");
@@ -126,6 +127,7 @@ fn no_step_for_the_events_of_a_gap_refuses_a_compacted_topic() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_steps_after_a_new_key_template_publish_only_the_listed_event() {
     let mut env = verifying();
     env.init();
@@ -158,6 +160,7 @@ fn the_steps_after_a_new_key_template_publish_only_the_listed_event() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_advised_setting_clears_the_events_whose_payloads_were_overwritten() {
     let mut env = verifying();
     env.configure(set().worker(EAGER));

@@ -186,6 +186,7 @@ fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_updated_row_is_found_among_the_old_records() {
     let mut env = verifying(calm());
     env.init();
@@ -223,6 +224,7 @@ fn an_updated_row_is_found_among_the_old_records() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_event_that_was_sought_in_the_wrong_topic_clears_once_it_is_found() {
     let mut env = calm();
     env.init();
@@ -247,6 +249,7 @@ fn an_event_that_was_sought_in_the_wrong_topic_clears_once_it_is_found() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_advised_command_clears_the_events_of_corrected_rows() {
     let mut env = calm();
     env.init();
@@ -306,6 +309,7 @@ fn a_listed_event_is_found_below_the_old_offsets_of_a_recreated_topic() {
 }
 
 #[apply(test)]
+#[before_release]
 fn events_that_are_published_late_are_verified_then() {
     let mut env = verifying(calm());
     env.exempt(EVENTS, "events are parked and backfilled");

@@ -216,6 +216,7 @@ fn a_parked_event_is_explained_even_if_its_row_is_gone() {
 }
 
 #[apply(test)]
+#[before_release]
 fn another_tenants_event_with_the_same_id_and_key_is_no_duplicate() {
     let mut env = two_tenants();
     env.init();
@@ -262,6 +263,7 @@ fn another_tenants_event_with_the_same_id_and_key_is_no_duplicate() {
 }
 
 #[apply(test)]
+#[before_release]
 fn commands_that_read_the_topic_explain_why_kafka_is_unreachable() {
     let mut env = TestEnv::new();
     env.init();

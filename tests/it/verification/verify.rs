@@ -353,6 +353,7 @@ fn json_columns_can_be_the_id_the_key_and_the_order() {
 }
 
 #[apply(test)]
+#[before_release]
 fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     let mut env = edited_env();
     env.sql("CREATE TABLE a (id int NOT NULL, aggregateid text NOT NULL, payload text, type text); CREATE TABLE b (LIKE a)");

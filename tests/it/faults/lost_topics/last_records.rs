@@ -62,6 +62,7 @@ fn accept_and_prune(env: &mut TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_pass_records_the_loss_of_a_refilled_partition() {
     let (mut env, mut worker) = verified("delivery = 'exactly_once'");
     refill(&mut env, &mut worker);
@@ -83,6 +84,7 @@ fn prune_finds_a_refilled_partition_without_a_worker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_header_name_that_is_not_utf8_stops_neither_a_pass_nor_verify() {
     let (mut env, mut worker) = verified("");
     produce_with_header_name(&env.topic, env.topic.read()[0].partition, c"gr\xF6\xDFe");
@@ -127,6 +129,7 @@ fn a_transaction_marker_in_the_place_of_the_last_record_is_a_loss_unless_the_top
 }
 
 #[apply(test)]
+#[before_release]
 fn deleted_records_are_no_loss_and_a_newer_record_replaces_the_hash() {
     let (mut env, mut worker) = verified("");
     delete_records(&env, 0);

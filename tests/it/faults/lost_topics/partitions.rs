@@ -59,6 +59,7 @@ fn recover(env: &mut TestEnv) -> CommandOutput {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_restarted_worker_notices_a_short_partition_that_it_then_refills() {
     let mut env = losing();
     env.init();

@@ -49,6 +49,7 @@ fn assert_prints(output: &CommandOutput, code: i32, expected: &[&str]) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_row_that_the_poller_has_given_up_stops_the_cutover_until_it_is_left_unpublished() {
     let mut shop = delivered(GIVES_UP, 40);
     shop.env.sql(&shop.insert_sql(2));
@@ -306,6 +307,7 @@ fn an_open_kafka_transaction_proves_no_absence() {
 }
 
 #[apply(test)]
+#[before_release]
 fn every_cutover_creates_the_dead_letter_topic() {
     let poller = Poller {
         claim: "found AS (UPDATE outbox SET sent_at = now() WHERE id <= 3 RETURNING *)",

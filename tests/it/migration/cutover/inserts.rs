@@ -140,6 +140,7 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     let mut env = env();
     // Two events of one key, and no column that gives their order.

@@ -64,6 +64,7 @@ fn assert_streams(env: &mut TestEnv, mut worker: Worker, key: i64) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_rename_halts_the_worker_but_not_the_application() {
     let mut env = polled("CREATE TYPE state AS ENUM ('NEW', 'SENT')", "state");
     cut_over(&env, FLAG);
@@ -155,6 +156,7 @@ fn cutover_replaces_a_trigger_that_takes_a_failed_attempt_for_a_delivery() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_copy_of_the_table_is_cut_over_again() {
     let mut env = polled("SELECT", "text");
     cut_over(&env, FLAG);

@@ -101,6 +101,7 @@ fn parked_events_are_not_handed_back() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_event_that_is_parked_during_a_handback_stops_it_until_it_is_published() {
     let mut env = shop(poller::TABLES);
     configure_on_poison(&mut env, "park_key");

@@ -433,6 +433,7 @@ fn a_delayed_status_parks_rows_but_does_not_end_the_warning_about_cap() {
 }
 
 #[apply(test)]
+#[before_release]
 fn delayed_is_advised_only_for_a_due_time_that_can_be_null() {
     let mut env = with_tables(
         "CREATE TABLE events (id text PRIMARY KEY, payload text, available_at timestamptz, published_at timestamptz)",

@@ -94,6 +94,7 @@ fn check_lagging_clone(before_switch: impl FnOnce(&mut TestEnv), command: &[&str
 }
 
 #[apply(test)]
+#[before_release]
 fn a_handover_to_a_clone_publishes_its_new_events() {
     let seal = |env: &mut TestEnv| drop(env.run_ok(&["handover", "--seal"]));
     check_lagging_clone(seal, &["handover", "--accept"]);
@@ -119,6 +120,7 @@ fn a_clone_whose_transaction_ids_are_ahead_does_not_trust_copied_watermarks() {
 }
 
 #[apply(test)]
+#[before_release]
 fn verification_compares_all_rows_of_a_clone() {
     let compared = "SELECT coalesce(max(compared_events), 0) FROM outbox_tailer.verification";
     let mut env = delivered(VERIFIES);

@@ -64,6 +64,7 @@ fn assert_declines(env: &mut TestEnv, partitions: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn partitions_that_leave_during_a_gap_are_named() {
     let (mut env, worker) = streaming(BY_KEY);
     lose_slot(&mut env, worker);
@@ -126,6 +127,7 @@ fn accept_gap_names_a_partition_that_has_left() {
 }
 
 #[apply(test)]
+#[before_release]
 fn partitions_that_leave_while_streaming_are_forgotten() {
     let (mut env, mut worker) = streaming(BY_KEY);
     env.sql("ALTER TABLE outbox_event DETACH PARTITION one; DROP TABLE two");

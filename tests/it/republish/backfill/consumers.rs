@@ -108,6 +108,7 @@ fn consume(env: &mut TestEnv) -> (i64, Vec<Vec<Message>>) {
 }
 
 #[apply(test)]
+#[before_release]
 fn each_kind_of_consumer_has_the_right_state_after_an_interrupted_backfill() {
     let mut env = new_env();
     env.init();

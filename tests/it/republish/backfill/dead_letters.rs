@@ -85,6 +85,7 @@ fn a_kept_dead_letter_is_released_only_once_its_own_topic_has_the_event() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_corrected_dead_letter_rolls_a_compacted_key_back_only_on_request() {
     let mut env = with_dead_letters("compact");
     env.init();

@@ -9,6 +9,7 @@ fn check(plan: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_publishes_a_bypassed_row_whose_key_and_id_another_table_has_used() {
     check(
         "Revisions TwoTables Pollers / CutoverDrain WriteAndDelete:1 CatchUp DropSlot Bypass Recover:0:2",
@@ -43,6 +44,7 @@ fn a_skip_in_a_removed_table_keeps_no_row_of_another() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_handback_can_finish_after_a_row_has_bypassed_the_trigger() {
     check("Pollers / CutoverDrain Write Bypass Write Handback Write CutoverDrain Handback Poll");
 }

@@ -27,6 +27,7 @@ fn exclude(env: &mut TestEnv, table: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_postgres_19)]
 fn a_table_in_the_except_list_of_a_publication_is_not_published() {
     let mut env = all_tables_but_one();
@@ -54,6 +55,7 @@ fn a_table_in_the_except_list_of_a_publication_is_not_published() {
 
 /// A reverted exclusion leaves no trace in the catalogs, so the worker cannot halt.
 #[apply(test)]
+#[before_release]
 #[unless(no_postgres_19)]
 fn a_reverted_exclusion_is_warned_of_and_verify_finds_its_row() {
     let mut env = all_tables_but_one();

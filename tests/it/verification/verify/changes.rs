@@ -66,6 +66,7 @@ fn has_note(env: &TestEnv) -> bool {
 }
 
 #[apply(test)]
+#[before_release]
 fn rows_of_the_old_worker_are_not_missing_after_a_recorded_change_of_topic() {
     let mut env = edited_env();
     env.init();
@@ -216,6 +217,7 @@ fn publish_loose(env: &mut TestEnv, key: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn only_the_rows_and_parts_whose_type_has_changed_may_differ() {
     let mut env = edited_env();
     loosely_typed(&mut env);
@@ -245,6 +247,7 @@ fn only_the_rows_and_parts_whose_type_has_changed_may_differ() {
 }
 
 #[apply(test)]
+#[before_release]
 fn retyped_headers_keys_and_ids_find_their_records_and_explain_no_other_fault() {
     let mut env = edited_env();
     loosely_typed(&mut env);
@@ -307,6 +310,7 @@ fn the_rows_from_before_the_changes_raise_no_alarm_and_are_pruned_after_a_releas
 }
 
 #[apply(test)]
+#[before_release]
 fn init_clears_the_alert_of_an_unrecorded_change_but_not_that_of_an_earlier_loss() {
     let mut env = calm();
     env.exempt(EVENTS, "they are in two topics");

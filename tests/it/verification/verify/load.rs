@@ -43,6 +43,7 @@ fn admit_one_read(env: &mut TestEnv, mut holder: Client) -> Client {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_migration_waits_for_one_range_of_a_pass_which_then_starts_again() {
     let mut env = eager(TestEnv::on(logging_server(), servers::shared_kafka()));
     // Each row takes a page.
@@ -120,6 +121,7 @@ fn the_command_prune_begins_to_read_at_its_oldest_row() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_pass_that_may_not_read_the_topic_scans_no_table() {
     let broker = SecuredKafka::start(&["writer"], &[]);
     let mut env = TestEnv::on(logging_server(), Arc::clone(&broker.kafka));

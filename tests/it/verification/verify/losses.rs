@@ -180,6 +180,7 @@ fn added_partitions_move_keys_without_a_false_alarm() {
 }
 
 #[apply(test)]
+#[before_release]
 fn events_without_a_key_are_found_in_any_partition_and_repaired() {
     let mut env = edited_env();
     env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
