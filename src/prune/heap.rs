@@ -226,15 +226,6 @@ async fn drop_partition(
         "SET LOCAL lock_timeout = '{PARTITION_LOCK_TIMEOUT}'; SET LOCAL statement_timeout = '{PARTITION_SCAN_TIMEOUT}'"
     );
     transaction.batch_execute(&timeouts).await?;
-    // DROP TABLE locks the parent. A migration locks that before its partitions, so the other order could
-    // deadlock. This mode admits writers, but no migration.
-    let parent = "SELECT inhparent::regclass::text FROM pg_inherits WHERE inhrelid = $1";
-    let Some(parent) = transaction.query_opt(parent, &[&heap.oid]).await? else {
-        return Ok(None);
-    };
-    let parent: String = parent.get(0);
-    let lock_parent = format!("LOCK TABLE ONLY {parent} IN SHARE UPDATE EXCLUSIVE MODE");
-    transaction.batch_execute(&lock_parent).await?;
     // The SHARE lock blocks writers until the transaction ends.
     if !lock(&transaction, name, heap, "SHARE").await? {
         return Ok(None);
@@ -246,6 +237,7 @@ async fn drop_partition(
         let delete = released.delete_for_rows_sql(&format!("ONLY {name} r"));
         transaction.execute(&delete, &[]).await?;
     }
+    let parent = lock_parent(&transaction, heap).await?;
     // Foreign keys that reference the partition would block DROP TABLE. Detaching removes them,
     // provided that no row is referenced.
     if !references.0.is_empty() {
@@ -259,6 +251,26 @@ async fn drop_partition(
         .await?;
     transaction.commit().await?;
     Ok(Some(rows))
+}
+
+/// Locks the parent of a partition that this transaction has locked, and returns its name. Fails rather than
+/// let another session find a deadlock.
+///
+/// A migration or a writer locks the parent first, and can then wait for the partition. If one waits already,
+/// this does not wait. One that comes later checks for a deadlock only after `deadlock_timeout`, by default
+/// 1 s, and the lock timeout has ended this transaction by then.
+///
+/// The parent cannot be locked before the scan. An exclusive lock would block all writers meanwhile. A weaker one
+/// must be upgraded, and PostgreSQL then aborts at once any transaction that reads the table and then alters it.
+async fn lock_parent(transaction: &Transaction<'_>, heap: &Heap) -> SqlResult<String> {
+    let sql = "SELECT inhparent::regclass::text, EXISTS (SELECT FROM pg_locks WHERE relation = inhrelid AND NOT granted)
+               FROM pg_inherits WHERE inhrelid = $1";
+    let row = transaction.query_one(sql, &[&heap.oid]).await?;
+    let (parent, is_awaited): (String, bool) = (row.get(0), row.get(1));
+    let no_wait = if is_awaited { "NOWAIT" } else { "" };
+    let lock = format!("LOCK TABLE ONLY {parent} IN ACCESS EXCLUSIVE MODE {no_wait}");
+    transaction.batch_execute(&lock).await?;
+    Ok(parent)
 }
 
 const CHANGED: &str =

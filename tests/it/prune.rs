@@ -670,6 +670,15 @@ fn a_row_that_was_updated_into_the_row_filter_is_kept_after_a_promotion() {
     assert_eq!(stored(&mut env), before_promotion);
 }
 
+/// Returns a statement that ends once this many sessions wait for a lock.
+fn until_waiting(sessions: u32) -> String {
+    format!(
+        "DO $$ BEGIN
+           WHILE (SELECT count(*) FROM pg_locks WHERE NOT granted) < {sessions} LOOP PERFORM pg_sleep(0.005); END LOOP;
+         END $$"
+    )
+}
+
 /// Prunes during a transaction that has run `first`. Once `prune` waits for one of its locks, the
 /// transaction runs `then` and commits. The server polls, because `prune` does not wait for long.
 fn prune_during(env: &mut TestEnv, first: &str, then: &str) {
@@ -677,11 +686,7 @@ fn prune_during(env: &mut TestEnv, first: &str, then: &str) {
         "BEGIN; SET LOCAL statement_timeout = '180s'; {first}"
     ));
     let pruning = worker::spawn(&env.config, &["prune", "--retention", "0s"]);
-    env.sql(&format!(
-        "DO $$ BEGIN
-           WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP PERFORM pg_sleep(0.005); END LOOP;
-         END $$; {then}; COMMIT"
-    ));
+    env.sql(&format!("{}; {then}; COMMIT", until_waiting(1)));
     let output = worker::finish(pruning);
     assert_eq!(output.code, Some(0), "{output:#?}");
 }
@@ -707,13 +712,30 @@ fn a_partition_that_receives_a_row_after_its_scan_is_kept() {
 }
 
 #[apply(test)]
-fn pruning_holds_no_partition_while_it_waits_for_a_migration() {
+fn pruning_gives_way_to_a_migration_that_waits_for_its_partition() {
     let mut env = partitioned();
     delivered(&mut env, 1).stop();
-    // CREATE TRIGGER takes this lock on the table, and then on each partition.
-    let [table, partition] = ["outbox_event", "past"]
-        .map(|name| format!("LOCK ONLY {name} IN SHARE ROW EXCLUSIVE MODE NOWAIT"));
-    prune_during(&mut env, &table, &partition);
+    // The migration queues for the partition behind `prune`, and checks for a deadlock before that times out.
+    let mut migration = env.connect();
+    let migration = std::thread::spawn(move || {
+        migration.batch_execute(&format!(
+            "SET deadlock_timeout = '200ms'; SET statement_timeout = '180s'; {};
+             ALTER TABLE outbox_event ALTER at DROP DEFAULT",
+            until_waiting(1)
+        ))
+    });
+    let hold = "LOCK past IN ROW EXCLUSIVE MODE";
+    prune_during(&mut env, hold, &until_waiting(2));
+    migration.join().unwrap().unwrap();
+    assert!(env.value::<bool>("SELECT to_regclass('past') IS NULL"));
+}
+
+#[apply(test)]
+fn a_migration_that_has_read_the_table_can_alter_it_while_pruning_waits() {
+    let mut env = partitioned();
+    delivered(&mut env, 1).stop();
+    let alter = "ALTER TABLE outbox_event ALTER at DROP DEFAULT";
+    prune_during(&mut env, "SELECT FROM outbox_event", alter);
     assert!(env.value::<bool>("SELECT to_regclass('past') IS NULL"));
 }
 
