@@ -41,7 +41,12 @@ impl Matcher<'_> {
     ) -> Result<()> {
         let mut rows = rows.into_sorted()?;
         while let Some(row) = rows.pop()? {
-            let judgement = self.judge(&row, Answer::CannotTell(Verdict::Unpublishable), None);
+            // A new id column can be NULL in the rows that were published with the earlier one.
+            let reason = match row.has(RowFlag::EarlierId) {
+                true => Verdict::EarlierFormat,
+                false => Verdict::Unpublishable,
+            };
+            let judgement = self.judge(&row, Answer::CannotTell(reason), None);
             summary.add(row.name, judgement, None, false)?;
         }
         Ok(())

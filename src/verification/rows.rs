@@ -314,6 +314,9 @@ impl RowScan<'_> {
                 });
             }
             let Some(record) = record else {
+                if values[stored.id_at].is_none() {
+                    entry.flags |= changes.flags(xid, None) & RowFlag::EarlierId.when(true);
+                }
                 if is_selected {
                     scanned.add_unpublishable(entry)?;
                 }

@@ -349,7 +349,9 @@ impl Entries {
             format!(
                 "column {id_name} of {table} now has type {id_type}, which does not preserve the text of the ids in outbox_tailer.not_streamed{example}: rows that were never streamed cannot be identified"
             ),
-        ))
+        )
+        .with_hint("if a migration has changed or replaced the id column, publish the rows that consumers need with `outbox-tailer backfill --id`")
+        .with_step(release_step(table)))
     }
 }
 

@@ -132,6 +132,26 @@ fn only_a_pass_with_the_workers_list_of_id_columns_follows_a_migration() {
 }
 
 #[apply(test)]
+fn a_new_id_column_that_is_null_in_the_published_rows_lists_no_event() {
+    let mut env = numbered("id = ['uuid', 'number']");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    watermark_passed(&mut env);
+    env.sql(
+        "ALTER TABLE outbox_event ADD uuid uuid;
+         ALTER TABLE outbox_event ALTER uuid SET DEFAULT gen_random_uuid()",
+    );
+    env.insert(2, 2);
+    watermark_passed(&mut env);
+
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env).len(), 3);
+    assert!(unverified_ids(&env).is_empty());
+    worker.stop();
+}
+
+#[apply(test)]
 fn the_worker_keeps_pruning_through_the_recipe_for_a_new_primary_key() {
     let mut env = numbered("id = ['uuid', 'number']");
     let pruning = format!("{EAGER}\n[verify]\ninterval = '1s'\n[prune]\nretention = '1s'");
