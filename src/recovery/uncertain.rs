@@ -14,6 +14,7 @@ use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::omissions::{SafeBound, blank_choices, choices, order_choices};
 use crate::recovery::{compaction::Superseded, deliveries::Delivery, topics::Findings};
 use crate::recovery::{report::RecoveryReport, restarts, rows::OutboxRows};
+use crate::state::rows::ages;
 
 /// What is unknown about some missing events.
 #[derive(Clone, Copy, PartialEq)]
@@ -281,6 +282,9 @@ impl Decision<'_, '_> {
             if events.iter().any(|event| self.is_missing(*event))
                 && self.rows.may_be_blanked(client, at).await?
             {
+                if !self.rows.plan.args.dry_run {
+                    ages::note_unstreamed_updates(client, &self.rows.config.postgres.slot).await?;
+                }
                 let table = self.rows.tables[at].name.clone();
                 self.ask(events, Question::Payload, |count| {
                     format!(

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use postgres_protocol::escape::escape_literal;
+use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use super::args::BackfillArgs;
@@ -10,12 +11,14 @@ use super::rollback::{self, Destination};
 use super::{BackfillCounts, omission_with};
 use crate::config::{Config, TableConfig};
 use crate::core::outbox_config::NullKey;
-use crate::core::{Step, quote};
+use crate::core::{Diagnostic, Step, quote};
 use crate::error::{Error, Result};
+use crate::outbox::blanked;
 use crate::outbox::reading::{self, READ_TABLE};
 use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::probe;
 use crate::outbox::topics::topics_of_matching_rows;
+use crate::output::note;
 use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{CouldNot, Query, SqlSession};
@@ -170,6 +173,9 @@ async fn select(
                 let is_owed = standings.any("true", |standing| standing != Standing::Released);
                 selection += &format!(" AND {is_owed}");
             }
+            if args.not_streamed && args.selection.id.is_empty() {
+                selection = without_blanked(ctx, table, &stored, selection).await?;
+            }
             let has_key = format!("{key} IS {}NULL", if keyless { "" } else { "NOT " });
             let is_due = standings.any("true", |standing| omission_with(args, standing).is_none());
             // An event with a NULL id can never have been published.
@@ -194,6 +200,28 @@ async fn select(
         }
     }
     Ok(selected)
+}
+
+/// Narrows the condition for never streamed rows to those that no UPDATE can have blanked. A recovery leaves
+/// blanked rows among them, and `status` advises this backfill.
+async fn without_blanked(
+    ctx: &Context<'_>,
+    settings: &TableConfig,
+    table: &StoredTable,
+    selection: String,
+) -> Result<String> {
+    let (client, is_blank) = (ctx.client(), blanked::is_blank(&table.standings.event));
+    if !blanked::is_possible(client, ctx.slot_name(), settings, table, Instant::now()).await? {
+        return Ok(selection);
+    }
+    ctx.disable_statement_timeout().await?;
+    if has_rows(client, table, &format!("{selection} AND {is_blank}")).await? {
+        let left_out = Diagnostic::new(format!("leaving out the rows with a blank payload, because rows of table {} get updated", table.name))
+            .with_hint("to publish one that was committed blank, add its --id, which `outbox-tailer unverified` lists")
+            .with_step(not_streamed::release_step(&table.name));
+        note(&format!("note: {left_out}"));
+    }
+    Ok(format!("{selection} AND NOT {is_blank}"))
 }
 
 /// Fails with a usage error if an `--id` selects no row, as after `prune` has deleted that of a dead letter.

@@ -225,6 +225,15 @@ impl RowAges {
     }
 }
 
+/// Stores a range of one transaction, which has no rows. It shows after a crash that PostgreSQL had counted updates
+/// which no worker has streamed.
+pub(crate) async fn note_unstreamed_updates(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = "UPDATE outbox_tailer.row_ages SET updaters = updaters + int8multirange(int8range(xid, xid + 1))
+               FROM CAST(pg_current_xact_id()::text AS bigint) xid WHERE slot = $1";
+    let what = "record that the outbox gets updated";
+    client.write(what, sql, &[&slot]).await
+}
+
 /// Returns an id above those of all transactions and savepoints so far. A snapshot's `xmax` would omit a
 /// transaction that waits for a synchronous standby.
 pub(crate) async fn next_xid(client: &impl Query) -> Result<FullXid> {

@@ -6,7 +6,7 @@ use crate::support::eventually;
 use crate::support::failovers::crash;
 use crate::support::oracle::Message;
 use crate::support::pruning::{calm, watermark_passed};
-use crate::support::recovery::{declines, drop_slot, environment, recovers, set_up};
+use crate::support::recovery::{declines, drop_slot, recovers, set_up};
 use crate::support::servers::Postgres;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
@@ -75,14 +75,28 @@ fn recover_asks_before_it_publishes_a_blanked_payload() {
         assert_eq!(published(&env), expected);
         let listed: i64 = env.value("SELECT count(*) FROM outbox_tailer.not_streamed");
         assert_eq!(listed, i64::from(option == "--omit-unproven"));
+
+        // `status` advises this command for an omitted event.
+        let mut worker = env.start_streaming();
+        let notes = env.run_ok(&["backfill", "--not-streamed"]).stderr;
+        assert_eq!(notes.contains("blank payload"), listed == 1, "{notes}");
+        assert_eq!(published(&env), expected);
+        if listed == 1 {
+            let id: String = env.value("SELECT event_id FROM outbox_tailer.not_streamed");
+            env.run_ok(&["backfill", "--not-streamed", "--id", &id]);
+            assert_eq!(published(&env), "1 2{} 3");
+        }
+        worker.stop();
     }
 }
 
 #[apply(test)]
-fn a_worker_leaves_a_blanked_payload_to_the_operator() {
-    let mut env = environment("");
+fn a_worker_leaves_a_blanked_payload_to_the_operator_even_after_a_crash() {
+    let mut env = set_up(Arc::new(Postgres::start(&[])), OUTBOX, "");
     deliver(&mut env);
     blank_in_gap(&mut env);
+    declines(&mut env, "blank payload").stop();
+    crash(&mut env);
     declines(&mut env, "blank payload").stop();
 }
 
