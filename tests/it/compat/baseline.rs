@@ -355,6 +355,9 @@ pub fn continue_from(release: &Release) -> Observations {
             .any(|point| point["p50_ms"].is_number())
             .then_some(())
     });
+    // For the oldest releases, a pass has compared the lost topic's row again, and has listed it.
+    let release = "unverified --release --verdict missing --id in-lost-topic --table refund_event --reason lost";
+    env.run_ok(&Vec::from_iter(release.split(' ')));
     run(&env, status);
     endpoints.query_endpoints(&mut worker, "streaming");
     insert(&mut env, INVOICES, 14, "poison", NEEDS_V2);

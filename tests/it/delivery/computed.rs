@@ -299,7 +299,9 @@ fn a_row_filter_requires_each_column_of_the_key() {
     // Only the primary key orders the stored rows, and their ids would give another order.
     env.sql("ALTER TABLE events ADD PRIMARY KEY (tenant, account, n)");
     env.run_ok(&["init"]);
-    env.sql("INSERT INTO events VALUES ('c', 1, 1, 1), ('b', 1, 1, 2), ('a', 1, 2, 1)");
+    env.sql(
+        "INSERT INTO events VALUES ('c', 1, 1, 1, 'p'), ('b', 1, 1, 2, 'p'), ('a', 1, 2, 1, 'p')",
+    );
     // The filter has only the key's columns, so an update casts no doubt on the row that it leaves out.
     env.sql("UPDATE events SET payload = 'new' WHERE id = 'a'");
     env.drop_slot();

@@ -214,7 +214,7 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     );
     env.sql("ALTER TABLE outbox_event DROP order_id");
     let insert = |env: &mut TestEnv, payload: &str, revision: i64| {
-        env.sql(&format!("INSERT INTO outbox_event (aggregateid, revision, event_type, {payload}) VALUES (1, {revision}, 'OrderPaid', '{{}}')"));
+        env.sql(&format!("INSERT INTO outbox_event (aggregateid, revision, event_type, {payload}) VALUES (1, {revision}, 'OrderPaid', '1')"));
     };
     insert(&mut env, "payload", 6);
     let message = worker.wait_for_refusal("columns");
