@@ -110,7 +110,14 @@ fn conclusions(env: &TestEnv, has_slot: bool) -> Value {
 /// Recovers the stream if it has no slot, prunes it, and returns the ids of the remaining rows.
 fn kept_by_pruning(env: &mut TestEnv, has_slot: bool) -> Vec<i64> {
     if !has_slot {
-        env.run_ok(&["recover", "--accept-identity", "--wait", "100"]);
+        // `write_state` has deleted two rows.
+        env.run_ok(&[
+            "recover",
+            "--accept-identity",
+            "--accept-deleted-rows",
+            "--wait",
+            "100",
+        ]);
     }
     let mut worker = env.start_streaming();
     watermark_passed(env);
@@ -183,7 +190,8 @@ fn the_conversion_of_a_restored_dump_changes_no_conclusion() {
             env.move_to(Arc::new(new));
             insert(env, 8, 1);
         },
-        UNDELIVERED,
+        // No watermark covers the restored rows, so the recovery publishes the missing one.
+        &[1, 2, 3, 4, 5],
     );
 }
 

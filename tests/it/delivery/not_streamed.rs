@@ -28,7 +28,7 @@ fn wait_for_metric(worker: &mut Worker, line: &str) {
 #[before_release]
 fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     let mut env = text_outbox("");
-    let before = env.run_ok(&["check"]);
+    let before = env.run(&["check"]);
     assert!(
         !before.stdout.contains("not_streamed")
             && !env.run(&["status"]).stdout.contains("not_streamed")
@@ -48,7 +48,8 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
         )),
         "{added}"
     );
-    env.run_ok(&["check"]);
+    // The server's unlimited WAL is a warning.
+    assert_eq!([before.code, env.run(&["check"]).code], [Some(6); 2]);
 
     let is_reported = |env: &TestEnv, events: i64| {
         let status = eventually("PostgreSQL answers", || {
