@@ -28,6 +28,7 @@ fn wait_for_finding(worker: &mut Worker, name: &str, text: Option<&str>) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_column_names_the_record_and_a_new_version_ends_a_halt() {
     let (mut env, registry) = environment_with(Registry::start(), "");
     // The default context has other schemas under the same ids.

@@ -114,6 +114,7 @@ fn the_stream_and_every_command_build_the_same_topic_key_and_header() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unlisted_value_parks_its_key_until_the_map_has_it() {
     let mut env = environment(TABLE);
     let with_entries = |env: &mut TestEnv, topics: &str, headers: &str| {
@@ -184,6 +185,7 @@ fn a_new_entry_lets_init_continue_without_duplicates() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_records_an_edited_map_or_template_but_no_new_entry() {
     let mut env = environment(TABLE);
     let other = other_topic(&env);

@@ -185,6 +185,7 @@ fn insert_typed(env: &mut TestEnv, key: i64, event_type: &str) -> String {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_exist() {
     let (mut env, prefix) = routed(
         "new_topics = { partitions = 1 }\ntopics_max = 2",

@@ -121,6 +121,7 @@ fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_kill_while_the_position_write_is_in_transit_duplicates_its_events() {
     let mut env = TestEnv::new();
     env.init();

@@ -94,6 +94,7 @@ fn rows_that_a_killed_worker_has_staged_are_invisible_and_parked_once() {
 }
 
 #[apply(test)]
+#[before_release]
 fn decoding_stops_when_unwritten_parked_rows_fill_the_window() {
     let mut env = small_limit("");
     env.settings.worker = "window_events = 10".to_owned();
@@ -182,6 +183,7 @@ fn only_its_key_stays_parked(change: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_renamed_header_column_keeps_only_its_key_parked() {
     only_its_key_stays_parked("RENAME type TO kind");
 }
@@ -209,6 +211,7 @@ fn an_event_just_below_the_limit_of_the_client_stays_parked_and_other_keys_conti
 
 /// The statement that ends a failed retry waits for the lock of `--give-up`, but has the older snapshot.
 #[apply(test)]
+#[before_release]
 fn an_event_that_is_given_up_while_its_retry_fails_does_not_stay_parked() {
     let mut env = small_limit("");
     let mut worker = start(&mut env);

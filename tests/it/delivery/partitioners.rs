@@ -53,6 +53,7 @@ fn placements(env: &TestEnv, records: usize) -> usize {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_pollers_partitioner_is_named_and_keeps_every_key_in_place() {
     let mut env = after_poller("consistent_random");
     let advice = r#"set kafka.partitioner = "crc32", which"#;

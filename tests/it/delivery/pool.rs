@@ -86,6 +86,7 @@ fn six_partitions_get_three_producers() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_setting_fixes_the_number_of_producers() {
     assert_eq!(shares_of(6, "producers = 2", false), [3, 3]);
     assert_eq!(shares_of(12, "producers = 1", false), [12]);

@@ -254,6 +254,7 @@ fn many_invalid_events_in_a_transaction_duplicate_a_valid_one_at_most_once() {
 }
 
 #[apply(test)]
+#[before_release]
 fn one_invalid_event_among_current_ones_duplicates_only_those_in_flight() {
     one_event_from_tomorrow_among_those_aged(0);
 }
@@ -462,6 +463,7 @@ fn recover_parks_a_new_event_that_cannot_be_published() {
 }
 
 #[apply(test)]
+#[before_release]
 fn drop_check_and_status_report_parked_events() {
     let mut env = with_parked();
     let reported = env.run(&["drop"]);

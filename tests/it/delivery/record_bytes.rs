@@ -436,6 +436,7 @@ fn json_and_text_arrive_byte_for_byte() {
 }
 
 #[apply(test)]
+#[before_release]
 fn keys_of_every_type_are_the_servers_text() {
     let cases = [
         ("int", "-5", "-5"),
@@ -659,6 +660,7 @@ headers = [{ name = 'eventType', column = '類型' }]
 }
 
 #[apply(test)]
+#[before_release]
 fn names_may_contain_quotes_and_backslashes() {
     let table = r#"CREATE TABLE "out\box" (id bigserial PRIMARY KEY, "'quoted'" text, "pay""load" jsonb); CREATE TABLE t ()"#;
     let outbox = r#"[[outbox]]

@@ -49,6 +49,7 @@ fn with_long_transactions() -> (TestEnv, KafkaProxy) {
 /// Hands over to the built-in sender and back. Each predecessor is killed when its events are
 /// appended but not committed, and its witness record arrives after the takeover.
 #[apply(test)]
+#[before_release]
 fn each_sender_aborts_the_open_transaction_of_the_other() {
     let (mut env, proxy) = with_long_transactions();
     let mut worker = env.start_streaming();
@@ -478,6 +479,7 @@ fn a_configured_message_size_enlarges_requests_until_one_is_rejected() {
 }
 
 #[apply(test)]
+#[before_release]
 fn check_tries_the_builtin_sender_and_only_reads() {
     let requests = Arc::new(Mutex::new(HashSet::new()));
     let rejecting = Flag::default();

@@ -793,6 +793,7 @@ fn other_tables_in_the_publication_are_ignored() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
     let mut env = TestEnv::new();
     env.configure(set().worker("idle_interval_ms = 500"));

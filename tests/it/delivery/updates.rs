@@ -571,6 +571,7 @@ fn the_setting_ends_the_halt_for_lost_updates() {
 }
 
 #[apply(test)]
+#[before_release]
 fn updates_that_were_off_for_a_time_halt_the_worker_only_if_a_new_row_lacks_one() {
     let mut env = with_key();
     env.exempt(POSITIONS, "a recovery replaces the slot");

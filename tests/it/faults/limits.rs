@@ -52,6 +52,7 @@ fn a_slot_is_created_despite_the_timeouts_of_the_role() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(before_postgres_17)]
 fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
     let mut env = TestEnv::new();

@@ -42,6 +42,7 @@ fn other_binaries_of_the_same_major_version_lose_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
 fn rewrites_and_new_indexes_of_the_outbox_under_load_disturb_nothing() {
     let mut env = TestEnv::new();
     env.init();
@@ -207,6 +208,7 @@ fn following_the_hint_resumes_after_a_publication_change() {
 }
 
 #[apply(test)]
+#[before_release]
 fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     let (mut env, mut worker) = delivering();
     env.sql(

@@ -83,6 +83,7 @@ fn random() -> fastrand::Rng {
 }
 
 #[apply(test)]
+#[before_release]
 fn connections_to_kafka_cut_at_random_bytes_cause_no_duplicates() {
     let mut random = random();
     let (mut env, proxy) = kafka_through_a_proxy();
@@ -174,6 +175,7 @@ fn a_producer_is_replaced_after_a_fatal_error() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_corrupted_replication_message_is_not_published() {
     let mut env = TestEnv::new();
     env.init();
@@ -196,6 +198,7 @@ fn a_corrupted_replication_message_is_not_published() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_silent_postgresql_connection_is_closed_and_reopened() {
     let mut env = TestEnv::new();
     env.init();

@@ -570,6 +570,7 @@ fn a_dropped_table_halts_the_worker() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
     let mut env = TestEnv::new();
     let mut worker = streaming(&mut env);
@@ -1121,6 +1122,7 @@ fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
 }
 
 #[apply(test)]
+#[before_release]
 fn another_cluster_id_at_the_same_address_halts_a_running_worker() {
     let mut env = TestEnv::new();
     let proxy = KafkaProxy::start(&env.kafka.brokers());

@@ -507,6 +507,7 @@ fn a_second_worker_waits_and_takes_over() {
 
 /// One such login failure is a changed password that the password file does not contain yet.
 #[apply(test)]
+#[before_release]
 fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
     let mut env = TestEnv::new();
     let role = format!("{}_worker", env.database);

@@ -256,6 +256,7 @@ fn flush_lsn(env: &mut TestEnv) -> u64 {
 /// Slot synchronization uses SQL rather than the WAL, so the standby can have the confirmed slot
 /// without the position row that was written before it.
 #[apply(test)]
+#[before_release]
 #[unless(before_postgres_17)]
 fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     let mut env = new_env(Postgres::start(&[]), "");
@@ -449,6 +450,7 @@ fn the_worker_waits_for_a_missing_witness_topic_and_init_creates_it() {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_explains_why_it_cannot_reach_the_witness_topic() {
     let mut env = TestEnv::new();
     env.init();

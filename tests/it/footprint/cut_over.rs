@@ -144,6 +144,7 @@ fn check_and_a_standby_worker_do_not_read_the_outbox() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_slow_count_of_held_rows_is_no_finding() {
     let flag = [
         "--flag",

@@ -1310,6 +1310,7 @@ fn a_drain_that_is_killed_is_finished_by_the_next() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_event_that_bypassed_the_trigger_within_a_gap_is_recovered() {
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     env.exempt(
@@ -1488,6 +1489,7 @@ fn an_outbox_that_routes_by_a_column_is_handed_back() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_ownership_column_cannot_be_dropped_before_the_trigger() {
     const DROP: &str = "ALTER TABLE outbox_event DROP COLUMN published_at";
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
@@ -1820,6 +1822,7 @@ fn cutover_after_id_works_after_a_handback() {
 }
 
 #[apply(test)]
+#[before_release]
 fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_order() {
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     env.exempt(

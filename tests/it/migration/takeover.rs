@@ -246,6 +246,7 @@ fn init_refuses_moved_keys_after_a_poller_that_deletes_its_rows() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_beside_a_poller_advises_cutover_before_it_publishes() {
     let mut env = after_poller(MARK);
     let refused = env

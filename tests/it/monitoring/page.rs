@@ -227,6 +227,7 @@ fn the_time_to_catch_up_is_shown_only_with_a_measured_rate() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn the_page_is_incomplete_while_an_event_is_parked() {
     let mut env = text_outbox("on_poison = 'park_key'");
@@ -266,6 +267,7 @@ fn the_page_is_incomplete_while_an_event_is_parked() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn the_page_and_status_begin_with_the_transaction_that_retains_wal() {
     let mut env = TestEnv::new();

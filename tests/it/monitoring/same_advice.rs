@@ -221,6 +221,7 @@ fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_chec
 }
 
 #[apply(test)]
+#[before_release]
 fn check_does_not_repeat_a_disconnection_whose_cause_it_examines_itself() {
     let mut env = with_reachable_worker();
     env.init();

@@ -360,6 +360,7 @@ fn unreserved_comes_before_lost() {
 }
 
 #[apply(test)]
+#[before_release]
 fn postgresql_that_is_down_or_unresponsive_is_reported() {
     let mut env = TestEnv::new();
     env.init();

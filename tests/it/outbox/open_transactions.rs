@@ -69,6 +69,7 @@ fn recover_waits_for_the_transaction_of_another_producer() {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_aborts_the_transaction_of_a_killed_worker() {
     let mut env = environment("exactly_once");
     publish_and_drop_slot(&mut env);

@@ -264,6 +264,7 @@ fn peek_reports_a_renamed_column_once() {
 }
 
 #[apply(test)]
+#[before_release]
 fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
     let mut env = TestEnv::new();
     env.init();

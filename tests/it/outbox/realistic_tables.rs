@@ -387,6 +387,7 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
     let mut env = TestEnv::with(
         servers::shared_postgres(),

@@ -242,6 +242,7 @@ fn rows_that_the_worker_has_pruned_are_no_evidence_after_the_retention_is_raised
 }
 
 #[apply(test)]
+#[before_release]
 fn a_recovery_that_lacks_partitions_resumes_once_they_are_restored() {
     let mut env = environment("");
     env.start_streaming().stop();
@@ -800,6 +801,7 @@ fn with_exactly_once_an_expired_event_after_the_watermark_is_repeated_with_a_war
 }
 
 #[apply(test)]
+#[before_release]
 fn with_exactly_once_an_empty_topic_and_an_open_transaction_are_no_doubt() {
     let mut env = set_up(Arc::new(Postgres::start(&[])), OUTBOX, "");
     env.configure(set().kafka("delivery = 'exactly_once'"));

@@ -202,6 +202,7 @@ fn a_recreated_publication_records_all_undelivered_events() {
 }
 
 #[apply(test)]
+#[before_release]
 fn accept_gap_waits_for_writers_that_started_before_the_repair() {
     let mut env = calm();
     let mut worker = delivered(&mut env);

@@ -233,6 +233,7 @@ fn updated_rows_are_searched_for_in_the_whole_topic() {
 }
 
 #[apply(test)]
+#[before_release]
 fn with_exactly_once_updated_rows_are_searched_for_after_a_cutover() {
     let mut env = environment();
     env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");

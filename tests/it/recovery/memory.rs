@@ -34,6 +34,7 @@ fn start_with_limit(env: &TestEnv, mib: u64) -> Worker {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn a_gap_above_the_memory_limit_is_recovered_once_the_limit_is_raised() {
     let mut env = environment("");

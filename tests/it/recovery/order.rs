@@ -47,6 +47,7 @@ fn assert_published_in_order(env: &TestEnv, count: u32) {
 }
 
 #[apply(test)]
+#[before_release]
 fn transaction_ids_order_the_events_if_the_operator_chooses_them() {
     let mut env = environment(servers::shared_postgres(), "");
     let check = env.run(&["check", "--json"]).json();

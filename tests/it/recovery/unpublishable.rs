@@ -139,6 +139,7 @@ fn hold_recovery(
 }
 
 #[apply(test)]
+#[before_release]
 fn what_a_killed_recovery_has_staged_is_invisible_and_parked_once() {
     let (mut env, _) = environment("park_key", "", "");
     hold_recovery(&mut env, |env, recover| {

@@ -199,6 +199,7 @@ fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
 
 /// Without the wait, the last revisions would be published before the first ones.
 #[apply(test)]
+#[before_release]
 fn backfill_waits_until_the_worker_has_published_the_selected_events() {
     let mut env = new_env();
     env.init();

@@ -625,6 +625,7 @@ fn listener(expected: Vec<u8>) -> u16 {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     let mut env = TestEnv::new();
     env.init();

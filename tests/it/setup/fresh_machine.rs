@@ -40,6 +40,7 @@ fn no_system_postgres() -> Option<String> {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(no_system_postgres)]
 fn the_demo_needs_no_conda_java_or_python_and_warns_of_nothing() {
     let in_use = TcpListener::bind("127.0.0.1:0").unwrap();

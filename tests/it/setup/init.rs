@@ -668,6 +668,7 @@ fn an_existing_slot_is_adopted_only_on_request() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_can_be_run_again_after_its_replication_connection_has_ended() {
     let mut env = TestEnv::new();
     let init = ["init", "--wait", "100"];

@@ -96,6 +96,7 @@ fn a_key_in_place_of_an_event_id_leads_to_its_option() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_list_in_key_gets_a_note_if_several_of_its_columns_exist() {
     const NOTE: &str = r#"is only column "order_id", although "region" exists"#;
     let mut env = TestEnv::new();
@@ -996,6 +997,7 @@ fn scram_is_bound_to_the_tls_channel() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_missing_topic_is_waited_for() {
     let mut env = TestEnv::new();
     env.init();

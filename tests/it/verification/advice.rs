@@ -85,6 +85,7 @@ fn no_step_for_a_missing_event_refuses_a_compacted_topic() {
 }
 
 #[apply(test)]
+#[before_release]
 fn no_step_for_the_events_of_a_gap_refuses_a_compacted_topic() {
     let mut env = verifying();
     env.init();

@@ -434,6 +434,7 @@ fn kills_under_load_raise_no_alarm_and_every_event_is_compared_once() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(before_postgres_17)]
 fn a_failover_starts_a_pass_and_a_restart_does_not() {
     let (mut env, standby) = primary_and_standby(&[

@@ -229,6 +229,7 @@ fn parked_events_are_accounted_for_and_an_unknown_order_is_not_verified() {
 }
 
 #[apply(test)]
+#[before_release]
 fn only_a_revision_proves_that_overlapping_writers_are_out_of_order() {
     let mut env = edited_env();
     env.sql(

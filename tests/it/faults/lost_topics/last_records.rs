@@ -97,6 +97,7 @@ fn a_header_name_that_is_not_utf8_stops_neither_a_pass_nor_verify() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_transaction_marker_in_the_place_of_the_last_record_is_a_loss_unless_the_topic_is_compacted() {
     use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 

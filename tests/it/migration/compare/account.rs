@@ -92,6 +92,7 @@ fn a_row_that_the_poller_has_given_up_stops_the_cutover_until_it_is_left_unpubli
 }
 
 #[apply(test)]
+#[before_release]
 fn a_newest_row_with_signs_of_failure_is_passed_over_and_the_steps_leave_it() {
     let poller = Poller {
         columns: "id bigserial PRIMARY KEY, sent_at timestamptz, abandoned_at timestamptz, attempts int NOT NULL DEFAULT 0",
@@ -116,6 +117,7 @@ fn a_newest_row_with_signs_of_failure_is_passed_over_and_the_steps_leave_it() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_row_that_was_scheduled_without_a_retry_stops_the_takeover() {
     let poller = Poller {
         columns: "id bigserial PRIMARY KEY, sent_at timestamptz, available_at timestamptz NOT NULL DEFAULT now(),

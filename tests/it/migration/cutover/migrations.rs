@@ -113,6 +113,7 @@ fn the_application_survives_a_marker_column_of_another_type() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_trigger_takes_no_transaction_id_and_only_a_cutover_upgrades_an_old_one() {
     let mut env = polled("SELECT", "text");
     cut_over(&env, &["--no-flag"]);
@@ -143,6 +144,7 @@ fn the_trigger_takes_no_transaction_id_and_only_a_cutover_upgrades_an_old_one() 
 }
 
 #[apply(test)]
+#[before_release]
 fn cutover_replaces_a_trigger_that_takes_a_failed_attempt_for_a_delivery() {
     let mut env = polled("", "text");
     cut_over(&env, FLAG);

@@ -41,6 +41,7 @@ fn revisions(env: &TestEnv, count: usize) -> Vec<String> {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_drain_waits_for_the_parked_events_of_a_bypassed_rows_key() {
     let (mut env, mut worker) = halted_with_a_parked_event(2);
     let says = ["key 2 has parked events", "outbox-tailer parked --retry"];
@@ -64,6 +65,7 @@ fn a_drain_does_not_wait_for_the_parked_events_of_another_key() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_advice_ends_with_the_newest_event_after_a_poller_has_overtaken_a_parked_one() {
     let (mut env, mut worker) = halted_with_a_parked_event(2);
     let pollers = pollers(&env);

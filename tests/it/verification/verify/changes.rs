@@ -120,6 +120,7 @@ fn rows_that_went_to_a_wrong_topic_are_missing_although_a_change_is_recorded() {
 }
 
 #[apply(test)]
+#[before_release]
 fn only_a_recorded_change_of_format_excuses_the_earlier_rows() {
     let mut env = edited_env();
     let use_format = |env: &mut TestEnv, setting: &str| {
@@ -152,6 +153,7 @@ fn only_a_recorded_change_of_format_excuses_the_earlier_rows() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_change_of_topic_is_recorded_after_the_restart_and_without_an_earlier_record() {
     let mut env = edited_env();
     env.init();
