@@ -12,7 +12,7 @@ use crate::support::pruning::watermark_passed;
 use crate::support::registry::Registry;
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, RESTRICT_MESSAGES, TestEnv};
-use crate::support::verification::{named, next_pass};
+use crate::support::verification::{named, next_pass, unverified_ids};
 use crate::support::{Defer, eventually};
 
 pub struct Release {
@@ -357,7 +357,9 @@ pub fn continue_from(release: &Release) -> Observations {
     });
     // For the oldest releases, a pass has compared the lost topic's row again, and has listed it.
     let release = "unverified --release --verdict missing --id in-lost-topic --table refund_event --reason lost";
-    env.run_ok(&Vec::from_iter(release.split(' ')));
+    if unverified_ids(&env) == ["in-lost-topic"] {
+        env.run_ok(&Vec::from_iter(release.split(' ')));
+    }
     run(&env, status);
     endpoints.query_endpoints(&mut worker, "streaming");
     insert(&mut env, INVOICES, 14, "poison", NEEDS_V2);

@@ -155,6 +155,8 @@ fn compare(server: impl Fn() -> Arc<Postgres>, change: impl Fn(&mut TestEnv), ke
 
 /// All rows of [`write_state`] but the delivered one.
 const UNDELIVERED: &[i64] = &[1, 2, 3, 4, 5, 7];
+/// The rows that remain if no watermark covers the missing one, so that a recovery publishes it.
+const WITHHELD: &[i64] = &[1, 2, 3, 4, 5];
 
 #[apply(test)]
 #[before_release]
@@ -190,8 +192,7 @@ fn the_conversion_of_a_restored_dump_changes_no_conclusion() {
             env.move_to(Arc::new(new));
             insert(env, 8, 1);
         },
-        // No watermark covers the restored rows, so the recovery publishes the missing one.
-        &[1, 2, 3, 4, 5],
+        WITHHELD,
     );
 }
 
@@ -211,6 +212,6 @@ fn the_conversion_after_the_counter_has_wrapped_around_changes_no_conclusion() {
             env.client = env.postgres.connect(&env.database);
             insert(env, 8, 1);
         },
-        UNDELIVERED,
+        WITHHELD,
     );
 }

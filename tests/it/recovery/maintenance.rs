@@ -280,7 +280,7 @@ fn with_exactly_once_an_update_or_an_empty_partition_is_no_doubt() {
     delete_records(&env, 0);
     env.insert(1, 1);
     watermark_passed(&mut env);
-    open.batch_execute("BEGIN; INSERT INTO outbox_event VALUES (20, 1, 'E', '{}')")
+    open.batch_execute("BEGIN; INSERT INTO outbox_event VALUES (20, 1, 'E', '1')")
         .unwrap();
     env.insert(1, 1);
     let end: String = env.value("SELECT pg_current_wal_lsn()::text");
