@@ -16,8 +16,8 @@ const ALONE: &str = "a_backlog_beyond_the_limit_is_compared_in_steps";
 const EVERYWHERE: &str = "_in_many_histories";
 /// The tests that run earlier releases share a shard, because they share those builds.
 const RELEASES: &str = "releases";
-/// The builds take over five minutes, during which none of the six test threads runs.
-const RELEASE_BUILD_SECONDS: u64 = 2000;
+/// The builds take about ten minutes, during which none of the six test threads runs.
+const RELEASE_BUILD_SECONDS: u64 = 3600;
 /// The estimate for a test that is not in the file.
 const UNMEASURED_SECONDS: u64 = 30;
 
